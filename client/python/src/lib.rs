@@ -1,8 +1,8 @@
 //! `lockstep._native`, the private extension module behind the Python package. `_native.pyi` has its types.
 //!
-//! Each call returns a [`task::Task`] for Python to poll, and the client's background thread wakes Python through
-//! [`task::Wakeups`]. That thread never takes the GIL, so Python code cannot delay keep-alives,
-//! and the interpreter can exit at any time. For the same reason, tasks call no Python functions: the exit ends
+//! Each call returns a [`task::Task`] for Python to poll, and the client's background thread wakes Python
+//! through [`task::Wakeups`]. That thread never takes the GIL, so Python code cannot delay keep-alives, and
+//! the interpreter can exit at any time. For the same reason, tasks call no Python functions: the exit ends
 //! daemon threads with `pthread_exit`, which aborts the process if it unwinds through Rust.
 
 mod client;

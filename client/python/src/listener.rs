@@ -9,7 +9,8 @@ use pyo3::types::PyTuple;
 
 use crate::error::Exception;
 
-/// Retries are the only events whose number does not follow from Python's calls, each of which empties the buffer.
+/// Retries are the only events whose number does not follow from Python's calls, each of which empties the
+/// buffer.
 const RETRIES_MAX: usize = 10_000;
 
 #[derive(Debug)]

@@ -214,7 +214,11 @@ impl Lease {
                 if let Err(error) = owned.release_shared().await
                     && error.kind() != ErrorKind::Lost
                 {
-                    tracing::warn!(lock = owned.name(), %error, "cannot release a lease; it expires with its TTL");
+                    tracing::warn!(
+                        lock = owned.name(),
+                        %error,
+                        "cannot release a lease; it expires with its TTL"
+                    );
                 }
             })
         });

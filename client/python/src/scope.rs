@@ -1,9 +1,10 @@
 //! Releases a lock when its `with` statement ends, wherever an exception interrupts it.
 //!
-//! A signal handler can raise before the first instruction of any Python function, so `__exit__` cannot guarantee a
-//! release. Neither can a destructor of the hold, which the traceback keeps alive. But a `with` statement looks up
-//! `__exit__` before it calls `__enter__`, and keeps the result only on the interpreter's stack. That object dies
-//! exactly when the statement ends, and a weak reference to it triggers the release without running any bytecode.
+//! A signal handler can raise before the first instruction of any Python function, so `__exit__` cannot
+//! guarantee a release. Neither can a destructor of the hold, which the traceback keeps alive. But a `with`
+//! statement looks up `__exit__` before it calls `__enter__`, and keeps the result only on the interpreter's
+//! stack. That object dies exactly when the statement ends, and a weak reference to it triggers the release
+//! without running any bytecode.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -105,8 +106,8 @@ impl Enter {
         if subject.is_none() {
             return Ok(self.method.clone_ref(py));
         }
-        // This is `lambda: method(subject, scope.claim_for_statement())`. A Python lambda could be interrupted
-        // before the claim, and a Rust closure must not call Python.
+        // This is `lambda: method(subject, scope.claim_for_statement())`. A Python lambda could be
+        // interrupted before the claim, and a Rust closure must not call Python.
         let claim = py.get_type::<Scope>().getattr("claim_for_statement")?;
         let claims = self.map.call1(py, (claim, [scope_of(subject)?]))?;
         self.map.call1(py, (&self.method, [subject], claims))?.getattr(py, "__next__")

@@ -129,7 +129,8 @@ impl Wakeups {
         Ok(queue.socket.get_or_init(|| Socket { reader, writer }).reader.as_raw_fd())
     }
 
-    /// Blocks until there are keys, for at most `seconds`. This needs no descriptor, but signals do not interrupt it.
+    /// Blocks until there are keys, for at most `seconds`. This needs no descriptor, but signals do not
+    /// interrupt it.
     fn wait(&self, py: Python<'_>, seconds: f64) -> Result<()> {
         let queue = self.0.get()?;
         let timeout = Duration::from_secs_f64(seconds);

@@ -142,8 +142,8 @@ impl Client {
         }
     }
 
-    /// Ends the post-restore grace period of one namespace in a cell, or of all. Holders from before the restore may
-    /// still be running, so only resources that check fences are protected.
+    /// Ends the post-restore grace period of one namespace in a cell, or of all. Holders from before the
+    /// restore may still be running, so only resources that check fences are protected.
     ///
     /// # Errors
     /// Fails if the cell does not exist or is unavailable. Retrying is safe.
@@ -157,8 +157,8 @@ impl Client {
     /// Raises a cell's feature level to at least `level`. Versions that lack it can never run the cell again.
     ///
     /// # Errors
-    /// Fails if the cell is unavailable, or a member is unreachable or does not support the level. Retrying is
-    /// safe.
+    /// Fails if the cell is unavailable, or a member is unreachable or does not support the level. Retrying
+    /// is safe.
     #[doc(hidden)]
     pub async fn raise_level(&self, cell: CellId, level: FeatureLevel) -> Result<(), Error> {
         let operation = format!("raising cell {cell} to feature level {level}");

@@ -1,4 +1,5 @@
-//! The API for applications. Its files import each other in one direction: a feature adds its own methods to `Client`.
+//! The API for applications. Its files import each other in one direction: a feature adds its own methods to
+//! `Client`.
 
 pub(crate) mod backoff;
 pub mod blocking;

@@ -430,7 +430,8 @@ impl Driver {
         let last_error = self.core.last_error();
         match (state.condition(), condition) {
             (_, Condition::Jeopardy) => {
-                tracing::warn!(%cell, last_error, "keep-alives are overdue; do not rely on any lock until the cluster responds");
+                tracing::warn!(%cell, last_error, "keep-alives are overdue; do not rely on any lock until \
+                    the cluster responds");
             }
             (Condition::Jeopardy, Condition::Safe) => {
                 tracing::info!(%cell, "session recovered")

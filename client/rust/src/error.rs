@@ -248,8 +248,8 @@ pub fn abbreviate(text: &str) -> String {
     text.chars().take(KEPT_CHARS).chain("...".chars()).collect()
 }
 
-/// Quotes a label that a client chose, unless it is one plain word. The result is safe to print to a terminal,
-/// and cannot imitate the text around it.
+/// Quotes a label that a client chose, unless it is one plain word. The result is safe to print to a
+/// terminal, and cannot imitate the text around it.
 pub fn format_label(client_id: &str) -> String {
     let is_plain = client_id.bytes().all(|byte| byte.is_ascii() && byte != b' ');
     if is_plain { client_id.escape_debug().to_string() } else { format!("{client_id:?}") }
@@ -304,9 +304,9 @@ const DEFAULT_ADVICE: &str = "check the current state before retrying";
 fn describe_cluster_change(expected: ClusterId, found: ClusterId) -> String {
     if expected == found {
         return format!(
-            "cluster {found} was reformatted under its old id, or restored with an old epoch; all locks are lost \
-             and its fences went back. Restore it with a higher epoch, or reset any stored fences and create a \
-             new client"
+            "cluster {found} was reformatted under its old id, or restored with an old epoch; all locks are \
+             lost and its fences went back. Restore it with a higher epoch, \
+             or reset any stored fences and create a new client"
         );
     }
     format!(

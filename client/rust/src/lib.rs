@@ -40,7 +40,8 @@
 //!
 //! A lock is an advisory lease. No lock service can stop a paused holder from writing after its lease
 //! expires. The protected resource must do that, by rejecting any fence lower than the highest it has seen.
-//! A new holder must record its fence there before it reads, or it can overwrite the old holder's last update.
+//! A new holder must record its fence there before it reads, or it can overwrite the old holder's last
+//! update.
 //!
 //! A cloned VM is similar: both copies consider the session theirs until one sends a keep-alive, and
 //! only the fence stops the other.

@@ -13,8 +13,8 @@ use crate::runtime::host::Host;
 
 /// Receives a client's events, for metrics. Set it in [`Config::listener`](crate::Config::listener).
 ///
-/// The methods **must not block**, because they may run on the thread that sends keep-alives. A panic is caught and
-/// logged. Lock names are unbounded, so do not use them as metric labels.
+/// The methods **must not block**, because they may run on the thread that sends keep-alives. A panic is
+/// caught and logged. Lock names are unbounded, so do not use them as metric labels.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -36,14 +36,16 @@ use crate::runtime::host::Host;
 /// ```
 #[expect(unused_variables, reason = "the default methods ignore their event")]
 pub trait Listener: Debug + Send + Sync {
-    /// The acquire of one lock or lease has ended. `error` is `None` for a grant, and [`Error::TimedOut`] if the
-    /// future was dropped.
+    /// The acquire of one lock or lease has ended. `error` is `None` for a grant, and [`Error::TimedOut`] if
+    /// the future was dropped.
     fn on_acquire(&self, name: &str, waited: Duration, error: Option<&Error>) {}
 
-    /// A granted lock has ended for any reason, including a loss. Not called for a lease, which any process can end.
+    /// A granted lock has ended for any reason, including a loss. Not called for a lease, which any process
+    /// can end.
     fn on_release(&self, name: &str, held: Duration) {}
 
-    /// A lock was lost, or a renewal or release found that its lease had ended. Closing the client is no loss.
+    /// A lock was lost, or a renewal or release found that its lease had ended. Closing the client is no
+    /// loss.
     fn on_loss(&self, name: &str, error: &Error) {}
 
     /// An attempt failed and will be repeated. `operation` is `connect`, `request` or `acquire`.

@@ -7,8 +7,8 @@
 //! A session closes when its last clone and last [`Hold`] are dropped. Dropping an acquire's future cancels
 //! the acquire.
 //!
-//! A session stays in its cell. If a namespace is moved, its acquires fail with [`WrongCell`](crate::Error::WrongCell),
-//! and the caller must open a new session.
+//! A session stays in its cell. If a namespace is moved, its acquires fail with
+//! [`WrongCell`](crate::Error::WrongCell), and the caller must open a new session.
 
 pub use lockstep_client_core::{ClaimInfo, Condition, SessionInfo};
 

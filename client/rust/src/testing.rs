@@ -111,8 +111,8 @@ impl Cell {
         client
     }
 
-    /// Returns a machine called `name`, for a custom driver of the [core](lockstep_client_core). Its connections lead to
-    /// this cell.
+    /// Returns a machine called `name`, for a custom driver of the [core](lockstep_client_core). Its
+    /// connections lead to this cell.
     #[doc(hidden)]
     pub fn host(&self, name: &str) -> Arc<dyn Host> {
         self.0.host_of(name)

@@ -54,12 +54,13 @@ impl Client {
         }
     }
 
-    /// Starts moving a namespace from `source` to `target`. The cluster then finishes the move, or aborts it if
-    /// locks are still held after `timeout` (at most 1 h). A dry run only checks that it could start.
+    /// Starts moving a namespace from `source` to `target`. The cluster then finishes the move, or aborts it
+    /// if locks are still held after `timeout` (at most 1 h). A dry run only checks that it could start.
     ///
     /// # Errors
-    /// Returns [`Error::Moved`] if `source` does not own the namespace. Also fails if a lease or delay outlasts
-    /// the timeout, the namespace is moving elsewhere, or like [`Client::namespace`]. Retrying is safe.
+    /// Returns [`Error::Moved`] if `source` does not own the namespace. Also fails if a lease or delay
+    /// outlasts the timeout, the namespace is moving elsewhere, or like [`Client::namespace`]. Retrying is
+    /// safe.
     pub async fn start_move(
         &self,
         namespace: &str,

@@ -16,7 +16,8 @@ const REDIRECT_DELAY_MIN: Duration = Duration::from_millis(2);
 const REDIRECT_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The shortest delay that a cell requests with `QUOTA_EXCEEDED`.
 const OVER_QUOTA_BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// How long after the end of its wait a refused acquire may still get its reply, which settles whether it was granted.
+/// How long after the end of its wait a refused acquire may still get its reply, which settles whether it was
+/// granted.
 const REPLY_GRACE: Duration = Duration::from_secs(2);
 
 /// The failed attempts of one acquire.

@@ -190,8 +190,8 @@ impl Lock {
     }
 
     /// Runs `work` each time this client acquires the lock. `work` must return when it is
-    /// [asked to stop](LockHandle::is_stop_requested); the client then releases the lock and waits for it again.
-    /// Returns once `work` finishes by itself with the lock still held.
+    /// [asked to stop](LockHandle::is_stop_requested); the client then releases the lock and waits for it
+    /// again. Returns once `work` finishes by itself with the lock still held.
     ///
     /// # Errors
     /// See [`crate::Lock::lead`].

@@ -34,8 +34,8 @@ impl Client {
         error
     }
 
-    /// Awaits `acquire`, and warns if a hold that this client has now still blocks it after 10 s. A hold that is granted
-    /// later cannot be the caller's own.
+    /// Awaits `acquire`, and warns if a hold that this client has now still blocks it after 10 s. A hold that
+    /// is granted later cannot be the caller's own.
     pub(crate) async fn warn_if_nested<F: Future>(&self, name: &str, mut acquire: Pin<&mut F>) -> F::Output {
         let own_hold = self.own_holds().find(name, None).map(|hold| Arc::downgrade(&hold));
         if let Some(hold) = own_hold {

@@ -84,7 +84,8 @@ struct Cell {
 #[derive(Debug, Default)]
 struct SharedSessions {
     open: Vec<Session>,
-    /// The latest failure to open one. Callers that were waiting for it share it, so their timeouts do not add up.
+    /// The latest failure to open one. Callers that were waiting for it share it, so their timeouts do not
+    /// add up.
     failure: Option<(Time, Error)>,
 }
 
@@ -101,8 +102,8 @@ impl Client {
     }
 
     /// Creates a client that connects on first use, so that a service can start while the cluster is down.
-    /// Until a member responds, calls behave as in any other outage. The first call also discovers the cluster, which
-    /// saves a handshake.
+    /// Until a member responds, calls behave as in any other outage. The first call also discovers the
+    /// cluster, which saves a handshake.
     ///
     /// # Errors
     /// Fails if the configuration is invalid.

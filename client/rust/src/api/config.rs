@@ -26,8 +26,9 @@ pub struct Config {
     pub call_timeout: Duration,
     /// How long a session may stay in jeopardy before the client abandons it.
     pub grace: Duration,
-    /// Move each connection to its cell's leader in the background. That saves a hop per call, but every election then
-    /// sends this client to one node for a handshake. Use it for a few busy clients, not for a fleet.
+    /// Move each connection to its cell's leader in the background. That saves a hop per call, but every
+    /// election then sends this client to one node for a handshake. Use it for a few busy clients, not for a
+    /// fleet.
     pub prefer_leader: bool,
     /// Encryption and authentication.
     pub credentials: Credentials,

@@ -1,7 +1,7 @@
 //! Finds a cluster by asking the configured endpoints, with staggered starts (RFC 8305).
 //!
-//! Discovery needs no particular cell. It succeeds only once a replica has accepted the credentials, because a node
-//! that redirects does not check them.
+//! Discovery needs no particular cell. It succeeds only once a replica has accepted the credentials, because
+//! a node that redirects does not check them.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -26,10 +26,12 @@ use crate::runtime::tls;
 /// Exists in every cluster.
 const FIRST_CELL: CellId = CellId(0);
 
-/// How long the members of the first cell have to answer for a node without cells, before the others are asked.
+/// How long the members of the first cell have to answer for a node without cells, before the others are
+/// asked.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// How long a node has to answer before the next is asked too. It is the connection attempt delay of RFC 8305.
+/// How long a node has to answer before the next is asked too. It is the connection attempt delay of
+/// RFC 8305.
 const STAGGER: Duration = Duration::from_millis(250);
 
 /// How often an endpoint that led to a node without cells is asked again.
@@ -44,7 +46,8 @@ pub(crate) struct Finder<'a> {
 }
 
 impl Finder<'_> {
-    /// Starts one driver per endpoint, for [`Finder::discover`]. They connect to the cell of `namespace`, or to cell 0.
+    /// Starts one driver per endpoint, for [`Finder::discover`]. They connect to the cell of `namespace`, or
+    /// to cell 0.
     pub(crate) fn start(
         &self,
         endpoints: &[String],
@@ -67,7 +70,8 @@ impl Finder<'_> {
         Ok(start(self.host, configs.collect::<Result<_, _>>()?, None, self.credentials, None))
     }
 
-    /// Returns the index and description of the first endpoint to respond, with the members of a cell that is up.
+    /// Returns the index and description of the first endpoint to respond, with the members of a cell that is
+    /// up.
     pub(crate) async fn discover(
         &self,
         endpoints: &[String],
@@ -97,7 +101,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Like [`first_success`], for one request per driver. Each starts when the previous one has failed or is slow.
+    /// Like [`first_success`], for one request per driver. Each starts when the previous one has failed or is
+    /// slow.
     async fn race<T, F>(
         &self,
         drivers: &[Handle],
@@ -118,7 +123,9 @@ impl Search<'_> {
                 let turn = turns.lock().await;
                 tokio::select! {
                     biased;
-                    _ = drivers[index].request(self.operation, |reply| Command::AwaitDisconnect { reply }) => {}
+                    _ = drivers[index].request(self.operation, |reply| {
+                        Command::AwaitDisconnect { reply }
+                    }) => {}
                     result = &mut request => return result,
                     () = host.sleep(stagger) => {}
                 }
@@ -164,7 +171,8 @@ impl Search<'_> {
         }
     }
 
-    /// Asks the members that `endpoint` names for a cell. The inner result is the first verdict on the credentials.
+    /// Asks the members that `endpoint` names for a cell. The inner result is the first verdict on the
+    /// credentials.
     async fn ask_members(
         &self,
         endpoint: &str,

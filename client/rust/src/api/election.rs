@@ -22,8 +22,9 @@ impl Lock {
     /// Returns once `work` finishes with the lock still held.
     ///
     /// A [resignation](LockHandle::resign) or [release request](LockHandle::release_requested)
-    /// [asks the work to stop](LockHandle::stop_requested). It has 2 s to finish, with a valid fence, before it is
-    /// cancelled. The client then releases the lock and waits for it again, unless `work` returned its own error.
+    /// [asks the work to stop](LockHandle::stop_requested). It has 2 s to finish, with a valid fence, before
+    /// it is cancelled. The client then releases the lock and waits for it again, unless `work` returned its
+    /// own error.
     ///
     /// The closure keeps its state across terms and may borrow mutably. In a spawned task it must own its
     /// captures (`async move`), or the compiler reports that `Send` "is not general enough".
@@ -156,7 +157,8 @@ impl Leadership {
         self.finish(result).await
     }
 
-    /// The lock stays held during the cleanup after a resignation, so that it cannot overlap the next leader's work.
+    /// The lock stays held during the cleanup after a resignation, so that it cannot overlap the next
+    /// leader's work.
     async fn drive<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let lock = self.guard.names().next();
         let warn =

@@ -140,8 +140,8 @@ impl LockHandle {
     /// Gives up the locks.
     ///
     /// In an [election](crate::Lock::lead) or a [partition](crate::Partitions::run), this only
-    /// [asks the work to stop](LockHandle::stop_requested), and the locks are released when it has. Elsewhere, the
-    /// release is immediate.
+    /// [asks the work to stop](LockHandle::stop_requested), and the locks are released when it has.
+    /// Elsewhere, the release is immediate.
     pub fn resign(&self) {
         match self.0.supervisor.get() {
             Some(supervisor) if self.is_held() => supervisor.resigned.trigger(),
@@ -157,7 +157,8 @@ impl LockHandle {
             || self.0.supervisor.get().is_some_and(|it| it.shutdown.is_triggered())
     }
 
-    /// Resolves when the work should stop: on a handover, a resignation, a release request, a shutdown or a loss.
+    /// Resolves when the work should stop: on a handover, a resignation, a release request, a shutdown or a
+    /// loss.
     ///
     /// Except after a loss, the fence stays valid until the work returns, so that it can save a checkpoint.
     /// Cancel-safe.
@@ -174,13 +175,14 @@ impl LockHandle {
         self.0.holds.iter().any(|hold| hold.is_release_requested())
     }
 
-    /// Resolves when an operator asks for any of the locks with `lockstep revoke`. They stay held, so the work
-    /// can stop cleanly. [`Lock::lead`](crate::Lock::lead) resigns automatically. Cancel-safe.
+    /// Resolves when an operator asks for any of the locks with `lockstep revoke`. They stay held, so the
+    /// work can stop cleanly. [`Lock::lead`](crate::Lock::lead) resigns automatically. Cancel-safe.
     pub async fn release_requested(&self) {
         first_of(self.0.holds.iter().map(|hold| hold.release_requested())).await;
     }
 
-    /// Makes `resign` and `shutdown` signal the work. The caller releases the locks when the work has returned.
+    /// Makes `resign` and `shutdown` signal the work. The caller releases the locks when the work has
+    /// returned.
     pub(crate) fn supervise(&self, shutdown: &Shutdown) {
         self.0
             .supervisor
@@ -268,8 +270,8 @@ impl LockHandle {
         self.runtime().block_on(self.lost());
     }
 
-    /// The blocking version of [`LockHandle::stop_requested`]. It waits for at most `timeout`, and returns whether the
-    /// work should stop.
+    /// The blocking version of [`LockHandle::stop_requested`]. It waits for at most `timeout`, and returns
+    /// whether the work should stop.
     ///
     /// # Panics
     /// Panics if called from a tokio task.
@@ -345,8 +347,8 @@ impl fmt::Debug for LockHandle {
 /// If one of several locks is lost, the others stay held, so drop the guard before reacquiring them. They
 /// then keep their [lock-delay](crate::Lock::lock_delay).
 ///
-/// Dropping releases the locks in the background. When `main` returns, the process waits for the releases that
-/// the main thread started.
+/// Dropping releases the locks in the background. When `main` returns, the process waits for the releases
+/// that the main thread started.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
     claims: Vec<Arc<Claim>>,

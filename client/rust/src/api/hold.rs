@@ -41,7 +41,8 @@ impl Session {
         self.acquire_here(options).await
     }
 
-    /// Acquires a lock in this session's cell. After a redirect, the client's next session opens in the new one.
+    /// Acquires a lock in this session's cell. After a redirect, the client's next session opens in the new
+    /// one.
     pub(crate) async fn acquire_here(&self, options: AcquireOptions) -> Result<Hold, Error> {
         let state = HoldState::new(&options.name);
         let timer = AcquireTimer::start(self.handle().reporter(), &state.name);
@@ -164,7 +165,8 @@ impl Hold {
         }
     }
 
-    /// Makes a later release or close keep the lock-delay. The lock stays held, as another guard may share it.
+    /// Makes a later release or close keep the lock-delay. The lock stays held, as another guard may share
+    /// it.
     pub(crate) fn keep_lock_delay(&self) {
         self.granted.state.keeps_lock_delay.store(self.has_lock_delay, Ordering::Release);
     }

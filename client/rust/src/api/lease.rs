@@ -61,8 +61,8 @@ pub struct LeaseBuilder {
 }
 
 impl LeaseBuilder {
-    /// Sets the label that other clients see, 1 to 128 bytes. The default is the client id. It proves nothing:
-    /// two callers with the same label contend for the lock.
+    /// Sets the label that other clients see, 1 to 128 bytes. The default is the client id. It proves
+    /// nothing: two callers with the same label contend for the lock.
     pub fn owner(mut self, owner: impl Into<String>) -> LeaseBuilder {
         self.owner = owner.into();
         self
@@ -115,7 +115,8 @@ impl LeaseBuilder {
         }
     }
 
-    /// Acquires the lease without queueing, or returns `None` if the lock is taken. A failed try ends its key.
+    /// Acquires the lease without queueing, or returns `None` if the lock is taken. A failed try ends its
+    /// key.
     ///
     /// # Errors
     /// See [`LeaseBuilder::acquire`].
@@ -128,8 +129,8 @@ impl LeaseBuilder {
         }
     }
 
-    /// When to abandon a call that starts now. The client releases only a key that it generated, so a call with
-    /// the caller's key waits for its outcome.
+    /// When to abandon a call that starts now. The client releases only a key that it generated, so a call
+    /// with the caller's key waits for its outcome.
     fn cutoff(&self) -> Time {
         if self.key.is_some() || self.lock.wait.is_zero() {
             return Time::NEVER;
@@ -281,8 +282,9 @@ impl Lease {
     /// Releases the lease.
     ///
     /// # Errors
-    /// See [`Client::release_lease`]. If no time [remains](Lease::remaining), and the lease has a lock-delay or came
-    /// from [`Client::renew_lease`], returns [`Error::NotHeld`] and lets it expire. A release would cancel the delay.
+    /// See [`Client::release_lease`]. If no time [remains](Lease::remaining), and the lease has a lock-delay
+    /// or came from [`Client::renew_lease`], returns [`Error::NotHeld`] and lets it expire. A release would
+    /// cancel the delay.
     pub async fn release(self) -> Result<(), Error> {
         self.release_shared().await
     }
@@ -329,8 +331,8 @@ impl Client {
     /// Extends the lease of `key` to `ttl` from now, or up to its max-hold. This never shortens it.
     ///
     /// # Errors
-    /// Returns [`Error::LeaseEnded`] or [`Error::LeaseUnknown`] if the key holds no lease. Also fails if `ttl`
-    /// is not 1 s to 24 h, the key is still queued, or the cell is unavailable. Retrying is safe.
+    /// Returns [`Error::LeaseEnded`] or [`Error::LeaseUnknown`] if the key holds no lease. Also fails if
+    /// `ttl` is not 1 s to 24 h, the key is still queued, or the cell is unavailable. Retrying is safe.
     pub async fn renew_lease(&self, name: &str, key: &LeaseKey, ttl: Duration) -> Result<Lease, Error> {
         match self.call_lease(name, key, LeaseOperation::Renew { ttl_ms: ttl_ms(name, ttl)? }).await? {
             Outcome::Leased(grant) => Ok(Lease {
@@ -346,12 +348,12 @@ impl Client {
 
     /// Releases the lease of `key`, or cancels its acquire. The key cannot be used again.
     ///
-    /// Unlike [`Lease::release`], this knows no local deadline, and skips the lock-delay of any lease that the cell
-    /// has not yet expired.
+    /// Unlike [`Lease::release`], this knows no local deadline, and skips the lock-delay of any lease that
+    /// the cell has not yet expired.
     ///
     /// # Errors
-    /// Returns [`Error::LeaseEnded`] or [`Error::LeaseUnknown`] if the key had no lease, so another client may
-    /// have held the lock. Also fails if the cell is unavailable. Retrying is safe.
+    /// Returns [`Error::LeaseEnded`] or [`Error::LeaseUnknown`] if the key had no lease, so another client
+    /// may have held the lock. Also fails if the cell is unavailable. Retrying is safe.
     pub async fn release_lease(&self, name: &str, key: &LeaseKey) -> Result<(), Error> {
         self.call_lease(name, key, LeaseOperation::Release).await.map(drop)
     }

@@ -83,11 +83,11 @@ impl Lock {
     }
 
     /// Limits the time to acquire the lock, even during an outage. If the lock stays taken, the error is
-    /// [`ErrorKind::Busy`]. Naming the holder in it takes one more read, of at most 250 ms. This does not limit
-    /// how long the lock is held.
+    /// [`ErrorKind::Busy`]. Naming the holder in it takes one more read, of at most 250 ms. This does not
+    /// limit how long the lock is held.
     ///
-    /// A quota or a full cell is retried for this time, and is then [`ErrorKind::Unavailable`]. The last of those
-    /// retries has 2 s more to get its reply.
+    /// A quota or a full cell is retried for this time, and is then [`ErrorKind::Unavailable`]. The last of
+    /// those retries has 2 s more to get its reply.
     ///
     /// By default the client waits indefinitely, rejoining the wait queue once a day. Zero tries once without
     /// queueing, which may take up to [`Config::call_timeout`](crate::Config::call_timeout).
@@ -239,8 +239,9 @@ impl Lock {
 
     /// Returns whether this client holds the lock in this builder's mode, for a health check or a gauge.
     ///
-    /// It never waits, and checks the local deadline as [`LockHandle::fence`] does. The hold may come from any builder
-    /// of this client or its clones, but not from a lease or an explicit session. Writes still need the fence.
+    /// It never waits, and checks the local deadline as [`LockHandle::fence`] does. The hold may come from
+    /// any builder of this client or its clones, but not from a lease or an explicit session. Writes still
+    /// need the fence.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

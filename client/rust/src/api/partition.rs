@@ -44,8 +44,8 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// A worker with another count waits until all earlier workers have left. Keys then change their partitions, so
-    /// **if the count can change, the resource must keep the fence with each key's data**.
+    /// A worker with another count waits until all earlier workers have left. Keys then change their
+    /// partitions, so **if the count can change, the resource must keep the fence with each key's data**.
     #[doc(alias = "shards")]
     pub fn partitions(&self, name: impl Into<String>, count: u32) -> Partitions {
         Partitions { client: self.clone(), name: name.into(), count, address: Vec::new(), id: None }
@@ -75,8 +75,8 @@ impl Partitions {
     /// Runs `work` for each partition that this worker owns, concurrently on the calling task. To use several
     /// threads, see [`Partitions::join`].
     ///
-    /// - When a partition must move, its work is [asked to stop](crate::LockHandle::stop_requested). It has 2 s to save a
-    ///   checkpoint and return before it is cancelled, and only then does the next owner start.
+    /// - When a partition must move, its work is [asked to stop](crate::LockHandle::stop_requested). It has
+    ///   2 s to save a checkpoint and return before it is cancelled, and only then does the next owner start.
     /// - When a partition is lost, its work is cancelled at its current `await`.
     /// - Work that fails or returns is logged and restarted after 50 ms, doubling up to 5 s.
     ///

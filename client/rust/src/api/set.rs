@@ -14,8 +14,8 @@ pub(crate) struct HoldSet {
 }
 
 impl HoldSet {
-    /// Must precede the release of any lock. Only the first call counts, because a later one would mistake that
-    /// release for a loss.
+    /// Must precede the release of any lock. Only the first call counts, because a later one would mistake
+    /// that release for a loss.
     pub(crate) fn end(&self) {
         self.ended.call_once(|| {
             if self.holds.iter().any(|hold| !hold.is_held()) {

@@ -87,7 +87,8 @@ pub struct LastContact {
 }
 
 impl LastContact {
-    /// Returns the time since then. Later changes may not have arrived yet. A healthy watch has contact every 5 s.
+    /// Returns the time since then. Later changes may not have arrived yet. A healthy watch has contact every
+    /// 5 s.
     pub fn elapsed(&self) -> Duration {
         Duration::from_nanos(self.host.now().0.saturating_sub(self.at.borrow().0))
     }

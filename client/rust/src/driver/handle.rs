@@ -105,8 +105,8 @@ pub(crate) enum Command {
     },
     /// Offers a connection for the driver's next attempt on the same endpoint.
     UseConnection(Spare),
-    /// Closes all sessions and watches, and rejects new ones. Replies with one receiver per session, and one that
-    /// closes when no lease call remains.
+    /// Closes all sessions and watches, and rejects new ones. Replies with one receiver per session, and one
+    /// that closes when no lease call remains.
     CloseAll {
         reply: ReplySender<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
     },

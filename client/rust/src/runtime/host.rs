@@ -146,11 +146,12 @@ impl Host for SystemHost {
 
 /// Connects, and repeats the lookup and the connect while they are unanswered.
 ///
-/// The kernel doubles the interval between its SYNs, which would prolong a partition. A dropped SYN has no place in any
-/// queue, so a new one loses nothing. The first connect continues, in case the resolver or the network is only slow.
+/// The kernel doubles the interval between its SYNs, which would prolong a partition. A dropped SYN has no
+/// place in any queue, so a new one loses nothing. The first connect continues, in case the resolver or the
+/// network is only slow.
 ///
-/// One dead address must not hide a name's others. `choice` picks the first among those of the preferred IP version,
-/// and each repeat starts with the next.
+/// One dead address must not hide a name's others. `choice` picks the first among those of the preferred IP
+/// version, and each repeat starts with the next.
 async fn connect_tcp(endpoint: impl ToSocketAddrs + Copy, choice: usize) -> io::Result<TcpStream> {
     let connect_from = move |turn: usize| async move {
         let mut addresses: Vec<_> = lookup_host(endpoint).await?.collect();

@@ -77,8 +77,8 @@ impl Sockets {
         self.0.iter().all(|socket| socket.outgoing.is_empty() && !socket.needs_flush)
     }
 
-    /// Handles the events that have already occurred. A driver calls this before it fires a timer: if the process was
-    /// paused or busy, the awaited reply may have arrived long ago.
+    /// Handles the events that have already occurred. A driver calls this before it fires a timer: if the
+    /// process was paused or busy, the awaited reply may have arrived long ago.
     pub async fn catch_up(
         &mut self,
         buffer: &mut [u8],

@@ -39,8 +39,8 @@ impl Partitions {
     }
 
     /// Runs `work` on a new thread for each partition that this worker owns. `work` must return when it is
-    /// [asked to stop](crate::LockHandle::is_stop_requested), and the partition is not handed over until it does.
-    /// Work that ends earlier is restarted.
+    /// [asked to stop](crate::LockHandle::is_stop_requested), and the partition is not handed over until it
+    /// does. Work that ends earlier is restarted.
     ///
     /// # Errors
     /// See [`crate::Partitions::run`].

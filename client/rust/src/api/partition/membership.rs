@@ -44,7 +44,8 @@ pub(super) struct Membership<'a> {
     work: &'a mut WorkSet,
     pool: Pool,
     watch: Watch,
-    /// The hold on `NAME/members`. It has no guard, which would release it at its deadline while a slot may recover.
+    /// The hold on `NAME/members`. It has no guard, which would release it at its deadline while a slot may
+    /// recover.
     member: Arc<Hold>,
     balancer: Balancer,
     acquire: AcquireOptions,
@@ -124,7 +125,9 @@ impl<'a> Membership<'a> {
                 biased;
                 () = self.member.at_risk() => self.balancer.leave(Departure::Lost),
                 () = self.leave.triggered(), if !was_leaving => self.balancer.leave(Departure::Requested),
-                () = self.member.release_requested(), if !was_leaving => self.balancer.leave(Departure::Requested),
+                () = self.member.release_requested(), if !was_leaving => {
+                    self.balancer.leave(Departure::Requested);
+                }
                 batch = self.watch.next(), if !was_leaving => match batch {
                     Ok(batch) => self.on_batch(batch),
                     Err(error) => self.fail(error),
@@ -254,8 +257,8 @@ impl<'a> Membership<'a> {
                 Step::Release(claim) => drop(self.slots.remove(&claim)),
                 Step::MarkLeaving => self.start_publisher(),
                 Step::Close => {
-                    // A release that follows the close is not sent. It keeps the end of the hold from being logged
-                    // as a loss.
+                    // A release that follows the close is not sent. It keeps the end of the hold from being
+                    // logged as a loss.
                     let forget = async { self.member.release_in_background() };
                     tokio::join!(biased; close(self.member.session().clone()), forget);
                 }

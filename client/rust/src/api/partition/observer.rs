@@ -29,8 +29,8 @@ pub struct PartitionObserver {
 }
 
 impl PartitionObserver {
-    /// Returns the current assignment on the first call, then waits for a newer one. A slow caller skips those
-    /// that are already outdated. Cancel-safe.
+    /// Returns the current assignment on the first call, then waits for a newer one. A slow caller skips
+    /// those that are already outdated. Cancel-safe.
     ///
     /// # Errors
     /// See [`Watch::next`].

@@ -62,8 +62,8 @@ impl Worker {
     /// Keep calling this: the worker owns a partition whether or not the caller has received it.
     ///
     /// # Errors
-    /// After a permanent error, such as a denial or a closed client, the worker leaves and then returns that error.
-    /// Outages are retried.
+    /// After a permanent error, such as a denial or a closed client, the worker leaves and then returns that
+    /// error. Outages are retried.
     pub async fn next(&self) -> Result<Option<PartitionGuard>, Error> {
         self.grants.lock().await.recv().await.transpose()
     }
