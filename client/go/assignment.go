@@ -1,4 +1,4 @@
-// The workers of a worker pool and their partitions, as a watch reports them. All languages share these rules.
+// The workers of a pool and their partitions, as a watch reports them. All languages share these rules.
 
 package lockstep
 

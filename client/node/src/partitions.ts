@@ -1,8 +1,8 @@
 //! A worker of a pool that divides partitions: its arguments, and the loop that joins again.
 
 import { checkText, checkUnicode } from "./errors.js";
-import { checkCount, checkId, formatMember, parsePoolName } from "./partitions/pool.js";
 import { Membership, type Worker } from "./partitions/membership.js";
+import { checkCount, checkId, formatMember, parsePoolName } from "./partitions/pool.js";
 import { Runner, type Work } from "./partitions/work.js";
 import { type AbortOptions, checkAbortOptions, LockRequest, VALUE_BYTES_MAX } from "./request.js";
 import { Scope } from "./scope.js";

@@ -5,7 +5,7 @@
 import { describeError, hasCode } from "../errors.js";
 import type { Holder } from "../holders.js";
 import { reportAcquire } from "../listener.js";
-import { CLIENT_CLOSED, POOL_LEFT, type Hold } from "../lock.js";
+import { CLIENT_CLOSED, type Hold, POOL_LEFT } from "../lock.js";
 import type { LockRequest } from "../request.js";
 import { Scope, untilAborted } from "../scope.js";
 import { Session } from "../session.js";

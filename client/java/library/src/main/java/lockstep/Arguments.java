@@ -27,7 +27,7 @@ final class Arguments {
         return name;
     }
 
-    static String groupName(String name) {
+    static String poolName(String name) {
         return text("the name of a group of partitions", name(name), 0, 512 - PartitionRequest.SLOTS.length());
     }
 

@@ -8,13 +8,13 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.stream.Collectors;
 
-/** The owners of a group's partitions at one time, from {@link PartitionWatch#next}. It is immutable. */
+/** The owners of a pool's partitions at one time, from {@link PartitionWatch#next}. It is immutable. */
 public final class Assignment {
     private final int count;
     private final Map<Integer, Holder> owners = new HashMap<>();
 
     Assignment(List<Member> members, Collection<Holder> slots) {
-        count = Member.groupCount(members);
+        count = Member.poolCount(members);
         Set<String> sessions = members.stream().filter(member -> member.count() == count).map(Member::session)
             .collect(Collectors.toSet());
         for (Holder holder : slots) {

@@ -278,9 +278,9 @@ public final class LockstepClient implements AutoCloseable {
     }
 
     /**
-     * Describes a worker in a group that divides partitions evenly among its live workers.
+     * Describes a worker in a pool that divides partitions evenly among its live workers.
      *
-     * @param name the group: a lock name of up to 501 bytes. It uses {@code name/members} and {@code name/partitions}
+     * @param name the pool: a lock name of up to 501 bytes. It uses {@code name/members} and {@code name/partitions}
      * @param count the number of partitions, from 1 to 1,000
      * @return a request, which acquires nothing yet
      * @throws IllegalArgumentException if the name or count is invalid
@@ -290,9 +290,9 @@ public final class LockstepClient implements AutoCloseable {
     }
 
     /**
-     * Follows the owners of a group's partitions without joining it.
+     * Follows the owners of a pool's partitions without joining it.
      *
-     * @param name the group
+     * @param name the pool
      * @return a watch, which connects at its first {@link PartitionWatch#next()}
      */
     public PartitionWatch observePartitions(String name) {

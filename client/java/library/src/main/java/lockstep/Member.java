@@ -25,7 +25,7 @@ record Member(String session, int count, String id, boolean isLeaving) {
 
     /** Returns the number of partitions that a session's worker should own. It is 0 unless the worker is active. */
     static int quota(List<Member> members, String session) {
-        int count = groupCount(members);
+        int count = poolCount(members);
         List<String> active = activeSessions(members);
         int rank = active.indexOf(session);
         if (rank < 0) {
@@ -34,7 +34,7 @@ record Member(String session, int count, String id, boolean isLeaving) {
         return count / active.size() + (rank < count % active.size() ? 1 : 0);
     }
 
-    static int groupCount(List<Member> members) {
+    static int poolCount(List<Member> members) {
         return members.isEmpty() ? 0 : members.get(0).count;
     }
 
@@ -42,7 +42,7 @@ record Member(String session, int count, String id, boolean isLeaving) {
         List<String> active = new ArrayList<>();
         Set<String> ids = new HashSet<>();
         for (Member member : members) {
-            if (member.count != groupCount(members)) {
+            if (member.count != poolCount(members)) {
                 break;
             }
             boolean isDuplicate = !member.id.isEmpty() && !ids.add(member.id);

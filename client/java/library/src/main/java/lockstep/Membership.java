@@ -14,7 +14,7 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.LinkedBlockingQueue;
 
 /**
- * A worker's time in its group, from joining until it has no claim left, with one watch and one private session.
+ * A worker's time in its pool, from joining until it has no claim left, with one watch and one private session.
  *
  * <p>The thread in {@link #run} owns the state. Other threads make the blocking calls, and send it events. The hold of
  * {@code NAME/members} is never released: closing the session ends it together with any acquire in flight.

@@ -4,7 +4,7 @@ package lockstep;
  * A partition that this worker owns.
  *
  * @param hold its semaphore slot. Do not close it: the worker does, after the work has stopped
- * @param count the number of partitions in the group
+ * @param count the number of partitions in the pool
  */
 public record Partition(Hold hold, int count) {
     /**

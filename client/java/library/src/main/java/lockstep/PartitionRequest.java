@@ -14,7 +14,7 @@ public final class PartitionRequest {
 
     PartitionRequest(LockstepClient client, String name, int count, String id, String address) {
         this.client = client;
-        this.name = Arguments.groupName(name);
+        this.name = Arguments.poolName(name);
         this.count = Arguments.partitionCount(count);
         this.id = Arguments.workerId(id);
         this.address = Arguments.text("the address", address, 0, 1024);
@@ -46,7 +46,7 @@ public final class PartitionRequest {
     }
 
     /**
-     * Joins the group in the background, and runs the work on a new thread for each partition that this worker gets.
+     * Joins the pool in the background, and runs the work on a new thread for each partition that this worker gets.
      *
      * @param work the work for one partition
      * @return the worker. Close it to leave

@@ -17,7 +17,7 @@ public final class PartitionWatch implements AutoCloseable {
     private final Map<String, Holder> slots = new HashMap<>();
 
     PartitionWatch(LockstepClient client, String name) {
-        this.name = Arguments.groupName(name);
+        this.name = Arguments.poolName(name);
         this.watch = client.watchPrefix(name);
     }
 

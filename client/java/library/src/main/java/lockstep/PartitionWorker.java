@@ -6,7 +6,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 
 /**
- * Owns a share of a group's partitions, from {@link PartitionRequest#run}. Its thread keeps the JVM running.
+ * Owns a share of a pool's partitions, from {@link PartitionRequest#run}. Its thread keeps the JVM running.
  *
  * <p>A partition's work is interrupted when the partition must move, when it is lost, and when the worker is closed.
  * Unless the partition is lost, its fence stays valid until the work returns, so the work can save a checkpoint. A worker
@@ -50,7 +50,7 @@ public final class PartitionWorker implements AutoCloseable {
     }
 
     /**
-     * Leaves the group. Interrupts all work, and waits up to 20 s for it to stop and for the releases. Work that takes
+     * Leaves the pool. Interrupts all work, and waits up to 20 s for it to stop and for the releases. Work that takes
      * longer keeps its partition until it stops, or until the client is closed. Any thread may call this, including a
      * shutdown hook. A call from the work itself does not wait, and no call waits for work in {@link System#exit}.
      */
