@@ -212,5 +212,5 @@ func checkPoolName(name string) error {
 	if strings.Contains(name+"/", "//") || strings.ContainsFunc(name, unicode.IsControl) {
 		return fmt.Errorf("%w: a lock name has no empty segments or control characters, got %q", ErrInvalid, name)
 	}
-	return invalid(checkRange("the length of a group's name", len(name), 1, nameBytesMax-len(partitionsSuffix)))
+	return invalid(checkRange("the length of a worker pool's name", len(name), 1, nameBytesMax-len(partitionsSuffix)))
 }

@@ -55,7 +55,7 @@ export interface Lock extends AsyncDisposable {
 
 /** The reasons for a loss that is intended, and needs no warning. */
 export const CLIENT_CLOSED = "the client was closed";
-export const POOL_LEFT = "the worker has left its group";
+export const POOL_LEFT = "the worker has left its pool";
 
 /** What a hold needs from its session or lease. */
 export interface Backing {

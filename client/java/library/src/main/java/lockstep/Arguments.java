@@ -28,7 +28,7 @@ final class Arguments {
     }
 
     static String poolName(String name) {
-        return text("the name of a group of partitions", name(name), 0, 512 - PartitionRequest.SLOTS.length());
+        return text("the name of a worker pool", name(name), 0, 512 - PartitionRequest.SLOTS.length());
     }
 
     static int partitionCount(int count) {

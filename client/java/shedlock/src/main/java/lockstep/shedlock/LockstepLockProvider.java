@@ -74,9 +74,9 @@ public final class LockstepLockProvider implements ExtensibleLockProvider {
      * replicas that use either provider alone.
      *
      * @param previous the provider that Lockstep replaces. An extension needs its support too
-     * @return a provider that takes the previous provider's lock, and then this one's
+     * @return a provider that takes this provider's lock first, so that a replica that cannot use Lockstep blocks no other
      */
     public ExtensibleLockProvider alongside(LockProvider previous) {
-        return new PairedProvider(Objects.requireNonNull(previous), this);
+        return new PairedProvider(this, Objects.requireNonNull(previous));
     }
 }

@@ -180,6 +180,23 @@ class ProviderTest {
         assertThat(isFree(both, "refused")).isTrue();
     }
 
+    @Test
+    void replicaThatCannotUseLockstepDoesNotBlockOldOnes() {
+        var previous = new InMemoryLockProvider();
+        LockProvider both = provider.alongside(previous);
+        assertThatThrownBy(() -> both.lock(job("canary", ofHours(2), MINUTE))).isInstanceOf(LockException.class);
+        assertThat(isFree(previous, "canary")).isTrue();
+    }
+
+    @Test
+    void extensionThatThePreviousProviderLacksLeavesNoLock() {
+        LockProvider previous = configuration -> Optional.of(() -> { });
+        SimpleLock pair = lock(provider.alongside(previous), "basic");
+        assertThatThrownBy(() -> pair.extend(MINUTE, ZERO)).isInstanceOf(UnsupportedOperationException.class);
+        pair.unlock();
+        assertThat(isFree(provider, "basic")).isTrue();
+    }
+
     private static LockConfiguration job(String name, Duration atMost, Duration atLeast) {
         return new LockConfiguration(ClockProvider.now(), name, atMost, atLeast);
     }
