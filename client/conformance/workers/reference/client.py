@@ -55,7 +55,8 @@ class Session:
         return self.client.proxies.call(method, self.body, min(self.interval, SILENCE_TIMEOUT))
 
     def keep_alive(self):
-        time.sleep(self.interval)
+        # The open may have waited for a connection, which has used up part of the TTL.
+        time.sleep(max(0, self.deadline.monotonic - 2 * self.interval - now()))
         while not self.has_ended:
             try:
                 self.renew()
