@@ -159,7 +159,7 @@ impl<'a> Membership<'a> {
             WorkerState::Waiting => {
                 let other_count = workers.iter().map(|worker| worker.count).find(|other| other != count);
                 tracing::warn!(
-                    group = name,
+                    pool = name,
                     count,
                     other_count,
                     "waiting for earlier workers with another count to leave"
@@ -167,7 +167,7 @@ impl<'a> Membership<'a> {
             }
             WorkerState::Duplicate => {
                 tracing::warn!(
-                    group = name,
+                    pool = name,
                     id,
                     "waiting for an earlier worker with the same id to leave or expire"
                 );
@@ -281,7 +281,7 @@ impl<'a> Membership<'a> {
             Some(Departure::Lost) if !self.options.client.is_closed() => "membership lost",
             Some(Departure::Lost | Departure::Requested) | None => return,
         };
-        tracing::warn!(group = self.options.name, "{cause}; stopping all work, then joining again");
+        tracing::warn!(pool = self.options.name, "{cause}; stopping all work, then joining again");
     }
 }
 

@@ -97,7 +97,7 @@ impl FailureLog {
         }
         *pending = Some(Summary::default());
         drop(pending);
-        tracing::warn!(group = self.pool, partition, error, "{}", self.message);
+        tracing::warn!(pool = self.pool, partition, error, "{}", self.message);
         let log = Arc::downgrade(self);
         let host = Arc::clone(&self.host);
         self.host.runtime().spawn(async move {
@@ -119,12 +119,7 @@ impl FailureLog {
         *pending = Some(Summary::default());
         drop(pending);
         let FailureLog { pool, message, .. } = self;
-        tracing::warn!(
-            group = pool,
-            partition,
-            error,
-            "{message} (the latest of {failures} since the last report)"
-        );
+        tracing::warn!(pool, partition, error, "{message} (the latest of {failures} since the last report)");
         true
     }
 

@@ -89,7 +89,7 @@ async fn report_stuck(
         let stuck = changes.borrow_and_update().clone();
         let partitions = &stuck - &reports.send_replace(stuck.clone());
         if !partitions.is_empty() {
-            tracing::warn!(group = pool, ?partitions, "work is still running 2 s after it was asked to stop");
+            tracing::warn!(pool, ?partitions, "work is still running 2 s after it was asked to stop");
         }
         host.sleep(REPORT_INTERVAL).await;
     }
