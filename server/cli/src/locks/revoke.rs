@@ -14,7 +14,7 @@ use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::{format_claimant, format_label, print, print_stderr};
 
-/// Ask a holder to release its lock, or force it.
+/// Ask a holder to release its lock, or force it with --force or --prefix.
 ///
 /// By default, the hold lasts until its holder releases it. `lockstep lock`, `lockstep elect` and the
 /// client's `lead` stop their work first. A lease holder sees the request when it renews.

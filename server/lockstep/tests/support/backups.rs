@@ -191,7 +191,7 @@ pub(crate) fn check_rollback_alarm(mut fleet: Fleet, url: &str) -> Fleet {
     std::fs::rename(cli.path("volume"), fleet.data(1)).unwrap();
     fleet.start_nodes(&[1]);
     // No backup is due for an hour.
-    cli.eventually("health", 1, "rolled back");
+    cli.eventually("health", 1, "; rolled back");
 
     wait_until("the indexes catch up", 3 * WAIT_TIMEOUT, || {
         let current = cli.json("snapshot save current --force");
