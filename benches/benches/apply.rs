@@ -7,7 +7,6 @@ use std::hint::black_box;
 use criterion::{Criterion, Throughput};
 use lockstep_benches::table::{Bench, Client, Hold};
 use lockstep_core::table::Response;
-use lockstep_wire::FencingToken;
 
 const SESSIONS: u64 = 1_000;
 const LOCKS_PER_SESSION: u64 = 100;
@@ -22,7 +21,7 @@ fn acquire_and_release(bench: &mut Bench, client: &mut Client, name: &str) {
 fn hand_off(bench: &mut Bench, holder: &mut Client, hold: Hold, waiter: &mut Client, name: &str) -> Hold {
     let Hold { acquire_id, .. } = bench.acquire(waiter, name);
     bench.release(holder, name, hold);
-    Hold { acquire_id, token: FencingToken(bench.index.0) }
+    Hold { acquire_id, token: bench.token() }
 }
 
 fn bench_apply(criterion: &mut Criterion) {

@@ -111,7 +111,10 @@ impl Bench {
             principal: Default::default(),
             is_proxied: false,
         }));
-        Client { session: SessionId(self.index.0), last: RequestId(0) }
+        let Some(&Outcome::Opened { session, .. }) = self.outcomes.iter().next() else {
+            panic!("the session was not opened: {:?}", self.outcomes);
+        };
+        Client { session, last: RequestId(0) }
     }
 
     /// Acquires a lock or joins its wait queue.
@@ -126,7 +129,12 @@ impl Bench {
             name,
             value: b"",
         }));
-        Hold { acquire_id: client.last, token: FencingToken(self.index.0) }
+        Hold { acquire_id: client.last, token: self.token() }
+    }
+
+    /// Returns the token of any grant that the last entry made.
+    pub fn token(&self) -> FencingToken {
+        FencingToken(self.table.revision().0)
     }
 
     /// Releases a hold.
@@ -154,5 +162,24 @@ impl Bench {
             _ => None,
         };
         self.outcomes.iter().filter_map(answer).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_wire::entry::TimeCommand;
+
+    use super::*;
+
+    /// A real node's log has such a tick, after which session ids and tokens are not log indexes.
+    #[test]
+    fn clients_work_after_the_token_floor_has_risen() {
+        const YEAR_2027_MS: u64 = 1_798_761_600_000;
+        let mut bench = Bench::new();
+        bench.apply(&Command::Time(TimeCommand::Tick { elapsed_ms: 1, wall_ms: YEAR_2027_MS }));
+        let (mut client, holds) = bench.fill(1, 1).remove(0);
+        let name = lock_name(client.session, 0);
+        bench.release(&mut client, &name, holds[0]);
+        assert_eq!(bench.replies(), [Response::Done]);
     }
 }

@@ -150,7 +150,7 @@ variants! {
         Tick {
             /// Time since the leader's previous tick, or since its election.
             elapsed_ms: u32,
-            /// The leader's Unix time in milliseconds, or 0 if unknown. Used only for display.
+            /// The leader's Unix time in milliseconds, or 0 if unknown. It sets the token floor, but no timer.
             wall_ms: u64,
         } = 0x0027 TICK,
     }
