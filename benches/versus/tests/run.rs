@@ -1,4 +1,6 @@
 //! End-to-end tests against real servers. Requires `etcd` and `redis-server` on the PATH.
+//!
+//! `LOCKSTEP_BINARY` selects a server that has `lockstep-loadgen` beside it. Otherwise both are built.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,6 +16,9 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(1_800);
 fn versus(data: &Path, options: &[&str]) -> Process {
     let mut command = Command::new(env!("CARGO_BIN_EXE_versus"));
     command.args(options).arg("--data").arg(data);
+    if let Some(binary) = std::env::var_os("LOCKSTEP_BINARY") {
+        command.arg("--lockstep").arg(binary);
+    }
     Process::spawn(command)
 }
 
