@@ -111,7 +111,7 @@ impl Bench {
             principal: Default::default(),
             is_proxied: false,
         }));
-        let Some(&Outcome::Opened { session, .. }) = self.outcomes.iter().next() else {
+        let Some(&Outcome::Opened { session, .. }) = self.outcomes.first() else {
             panic!("the session was not opened: {:?}", self.outcomes);
         };
         Client { session, last: RequestId(0) }
