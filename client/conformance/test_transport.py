@@ -66,6 +66,20 @@ def test_handshake_outlasts_the_call_that_started_it(cluster, start, name):
         wait_until(is_acquired, "no handshake has finished", 30)
 
 
+@only(*HTTP)
+def test_silent_handshake_does_not_block_later_calls(cluster, start, name):
+    with Relay(cluster) as relay:
+        relay.delay = 1
+        worker = start(ttl=10, PROXY=relay.address)
+        worker.send(f"acquire first {name}-first exclusive 500")
+        wait_until(lambda: relay.accepted, "no connection was opened")
+        relay.silence()
+        relay.delay = 0
+        worker.expect("first", "acquired", "busy", "error")
+        # Well within the 20 s after which the silent handshake ends.
+        worker.acquire("a", name, wait="8000")
+
+
 @only("go", "node")
 def test_waiters_share_http2_connections(cluster, start, name):
     cluster.block(name)

@@ -5,6 +5,7 @@ import contextlib
 import functools
 import http.client
 import json
+import math
 import socket
 import ssl
 import tempfile
@@ -19,6 +20,8 @@ from rules import follows, setting
 POLL_TIMEOUT = 15
 CONNECT_TIMEOUT = 20
 DIALS_MAX = 4
+# A dial that takes longer continues, but its path may be dead, so another starts beside it.
+SLOW_DIAL = 2
 URGENT = ("keep-alive", "get-session", "release", "cancel", "close-session", "renew-lease", "release-lease")
 
 Address = collections.namedtuple("Address", "host ip port")
@@ -78,7 +81,8 @@ class Pool:
         self.address = address
         self.idle = []
         self.waiters = []
-        self.dials = 0
+        # When each dial in progress started.
+        self.dials = []
         self.mutex = threading.RLock()
 
     def take(self, timeout):
@@ -87,9 +91,12 @@ class Pool:
             if self.idle:
                 return self.idle.pop()
             self.waiters.append(waiter)
-            self.grow(CONNECT_TIMEOUT if follows("keep-handshake") else timeout)
-        with contextlib.suppress(TimeoutError):
-            waiter.exception(timeout)
+        deadline = now() + (timeout or math.inf)
+        while not waiter.done() and (left := deadline - now()) > 0:
+            with self.mutex:
+                self.grow(CONNECT_TIMEOUT if follows("keep-handshake") else timeout)
+            with contextlib.suppress(TimeoutError):
+                waiter.exception(min(left, SLOW_DIAL))
         with self.mutex:
             if not waiter.done():
                 self.waiters.remove(waiter)
@@ -104,11 +111,13 @@ class Pool:
                 self.idle.append(connection)
 
     def grow(self, timeout):
-        if self.dials < len(self.waiters) and (self.dials < DIALS_MAX or not follows("pace-connections")):
-            self.dials += 1
-            spawn(self.dial, timeout)
+        recent = sum(now() - started < SLOW_DIAL for started in self.dials)
+        has_room = recent < DIALS_MAX and len(self.dials) < 2 * DIALS_MAX
+        if recent < len(self.waiters) and (has_room or not follows("pace-connections")):
+            self.dials.append(now())
+            spawn(self.dial, self.dials[-1], timeout)
 
-    def dial(self, timeout):
+    def dial(self, started, timeout):
         host, ip, port = self.address
         connection = http.client.HTTPConnection(host, port)
         try:
@@ -122,7 +131,7 @@ class Pool:
                 while self.waiters:
                     self.waiters.pop().set_exception(error)
         with self.mutex:
-            self.dials -= 1
+            self.dials.remove(started)
             self.grow(timeout)
 
     def drop_idle(self):
