@@ -44,7 +44,6 @@ mod startup_errors;
 mod support;
 mod tls;
 mod wal;
-mod watchers;
 mod watching;
 
 use support::{

@@ -1,6 +1,6 @@
 //! Long process tests under load and faults, which `cargo test` omits.
 //!
-//! `.ci/run` runs the module `short`, and `.ci/nightly` runs the others.
+//! `.ci/run` runs the modules `short` and `watchers`, and `.ci/nightly` runs all but `short`.
 
 mod chaos;
 mod frozen_disks;
@@ -17,6 +17,7 @@ mod silence;
 mod support;
 mod tls;
 mod volume;
+mod watchers;
 
 use support::{
     WAIT_TIMEOUT, cli, cluster, connection, dev, directory, env_number, load, log, nodes, process, wait_until,

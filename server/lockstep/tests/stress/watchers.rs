@@ -1,6 +1,9 @@
 //! Measures how thousands of watchers, including ones that never read, affect lock latency.
 //!
-//! For a full measurement, run `LOCKSTEP_WATCHERS=10000 cargo test --release -p lockstep --test processes --
+//! This test must run alone. A leader that competes for its core sends a batch of notifications in every
+//! iteration, which can multiply the latency by ten.
+//!
+//! For a full measurement, run `LOCKSTEP_WATCHERS=10000 cargo test --release -p lockstep --test stress --
 //! --nocapture watchers_of_one_lock`. `LOCKSTEP_WATCHER_CONNECTIONS` sets the number of connections.
 
 use std::sync::Arc;
