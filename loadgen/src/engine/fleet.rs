@@ -75,6 +75,7 @@ impl Fleet {
             ttl_ms: self.options.ttl_ms,
             storm: self.storm,
             checker: GrantChecker::new(load.names(clients, self.cells)),
+            connecting: Default::default(),
             phases: Default::default(),
         });
         self.groups.push((load, Arc::clone(&group)));

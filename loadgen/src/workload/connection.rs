@@ -20,7 +20,7 @@ use crate::measure::Recorder;
 pub(super) const STARTING_MAX: usize = 64;
 /// Maximum ramp-up time. A longer wait for a session would count as a stall.
 const SPREAD_MS_MAX: u32 = 10_000;
-/// Retry delay after a failed start.
+/// Retry delay after a failed or postponed start.
 const BACKOFF_MS: u64 = 100;
 
 /// A change in a client's session.
@@ -46,6 +46,8 @@ pub(crate) struct Connection {
     pub(super) clients: Range<u32>,
     /// The earliest time for the next open.
     open_at: Time,
+    /// Whether the first open has started. Only that one waits its turn, so that a storm is not paced.
+    has_started: bool,
     pub(super) is_closing: bool,
     name_prefix: String,
     /// Clients without a session.
@@ -72,6 +74,7 @@ impl Connection {
             group,
             clients,
             open_at: Time(0),
+            has_started: false,
             is_closing: false,
             opens: HashMap::new(),
             starting: HashMap::new(),
@@ -122,6 +125,13 @@ impl Connection {
     }
 
     pub(super) fn open_sessions(&mut self, core: &mut impl Sessions, now: Time) {
+        if !self.has_started && self.open_at <= now {
+            if !self.group.try_start_connecting(self.number) {
+                self.open_at = now.plus_ms(BACKOFF_MS);
+                return;
+            }
+            self.has_started = true;
+        }
         while self.deadline().is_some_and(|at| at <= now)
             && let Some(client) = self.unopened.pop()
         {
@@ -153,6 +163,7 @@ impl Connection {
         match event {
             Event::Finished { call, outcome } if !self.opens.is_empty() => {
                 let session = self.opens.remove(call)?;
+                self.group.finish_connecting(self.number);
                 if let Outcome::Opened { .. } = outcome {
                     return Some(SessionChange::Opened { client: self.starting[&session], session });
                 }
@@ -220,7 +231,7 @@ pub(super) mod testing {
 
     use super::*;
     use crate::measure::GrantChecker;
-    use crate::workload::group::Placement;
+    use crate::workload::group::{CONNECTING_MAX, Placement};
 
     pub(crate) const START: Time = Time(1_000_000_000);
 
@@ -234,6 +245,7 @@ pub(super) mod testing {
             ttl_ms: 10_000,
             storm: None,
             checker: GrantChecker::new(2 * clients),
+            connecting: Default::default(),
             phases: Default::default(),
         };
         Connection::new(0, Arc::new(group), 0..clients, Recorder::measuring(START, START.plus_ms(60_000)))
@@ -266,6 +278,31 @@ pub(super) mod testing {
             holders: 1,
             is_release_requested: false,
         })
+    }
+
+    #[test]
+    fn only_the_first_open_waits_for_other_connections() {
+        let mut core = core();
+        let mut first = connection(1);
+        let recorder = Recorder::measuring(START, START);
+        let mut second = Connection::new(1, Arc::clone(&first.group), 1..2, recorder);
+        for other in 2..=CONNECTING_MAX {
+            assert!(first.group.try_start_connecting(other));
+        }
+        first.open_sessions(&mut core, START);
+        second.open_sessions(&mut core, START);
+        assert!(second.opens.is_empty(), "the first connection reached the limit");
+
+        for event in finish_opens(&first, &Outcome::Opened { ttl_ms: 10_000 }) {
+            first.on_event(&event, &mut core, START);
+        }
+        let retry_at = second.deadline().expect("the open is postponed");
+        second.open_sessions(&mut core, retry_at);
+        assert_eq!(second.opens.len(), 1);
+
+        first.forget_sessions();
+        first.open_sessions(&mut core, retry_at);
+        assert_eq!(first.opens.len(), 1, "a restarted client does not wait");
     }
 
     #[test]

@@ -1,12 +1,17 @@
 //! A group of clients that run the same workload.
 
+use std::collections::HashSet;
 use std::ops::Range;
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
 use lockstep_client_core::Time;
 
 use super::Storm;
 use crate::measure::{GrantChecker, Phase, ScheduledPhase};
+
+/// How many connections of a group can await their first session at once. Without a limit, handshakes can
+/// saturate an executor. Its clients then take the delay for a silent node, and start even more handshakes.
+pub(super) const CONNECTING_MAX: usize = 128;
 
 /// The cell and clients of one connection. Clients are numbered from 0 in each group.
 #[derive(Clone, Debug)]
@@ -27,6 +32,8 @@ pub(crate) struct Group {
     pub(crate) ttl_ms: u32,
     pub(crate) storm: Option<Storm>,
     pub(crate) checker: GrantChecker,
+    /// The numbers of the connections that await their first session.
+    pub(crate) connecting: Mutex<HashSet<usize>>,
     /// The schedule of a paced workload, in order. It can grow during the run.
     pub(crate) phases: RwLock<Vec<Arc<ScheduledPhase>>>,
 }
@@ -37,6 +44,21 @@ impl Group {
         let scheduled = Arc::new(ScheduledPhase::new(phase, from, self.placements.len()));
         self.phases.write().expect("lock poisoned").push(Arc::clone(&scheduled));
         scheduled
+    }
+
+    /// Returns whether connection `number` may open its first session now. If so, it counts against
+    /// [`CONNECTING_MAX`] until [`Group::finish_connecting`].
+    pub(super) fn try_start_connecting(&self, number: usize) -> bool {
+        let mut connecting = self.connecting.lock().expect("lock poisoned");
+        if connecting.len() >= CONNECTING_MAX {
+            return false;
+        }
+        connecting.insert(number);
+        true
+    }
+
+    pub(super) fn finish_connecting(&self, number: usize) {
+        self.connecting.lock().expect("lock poisoned").remove(&number);
     }
 
     pub(super) fn phase(&self, index: usize) -> Option<Arc<ScheduledPhase>> {
