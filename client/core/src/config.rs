@@ -26,7 +26,8 @@ pub struct ClientConfig {
     /// Seed for jitter. Should differ between clients.
     pub seed: u64,
     /// How long a connection may go without a reply from the leader before the client opens another. Capped
-    /// at a quarter of the shortest TTL.
+    /// at a quarter of the shortest TTL. After a slow reply, a connection with sessions waits up to 2.5 times
+    /// as long.
     pub silence_timeout_ms: u64,
     /// Timeout for a call, excluding the time an acquire may wait in the queue.
     pub call_timeout_ms: u64,

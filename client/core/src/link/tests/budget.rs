@@ -14,6 +14,19 @@ impl Script {
         script.send();
         script
     }
+
+    /// A link with sessions, whose member has answered its pings, and its request after `latency_ms`.
+    fn after_slow_reply(latency_ms: u64) -> Script {
+        let mut script = Script::ready(&KnownCell::default(), Target::Leader);
+        script.link.set_lease_deadline(Some(Time::NEVER), script.now);
+        let correlation = script.send();
+        let replied_at = script.now.plus_ms(latency_ms);
+        let (member, _) = script.next_question(latency_ms).expect("the first slow reply causes a ping");
+        script.answer(member, &reply(1, 1, 5));
+        script.run(replied_at.ms_since(script.now), |_, _| true);
+        script.reply_to(correlation);
+        script
+    }
 }
 
 #[test]
@@ -87,14 +100,36 @@ fn hung_attempt_and_a_refusing_member_do_not_hide_a_healthy_one() {
 }
 
 #[test]
-fn cell_that_is_always_slow_is_pinged_once() {
-    let mut script = Script::ready(&KnownCell::default(), Target::Leader);
-    for round in 0..5 {
-        script.link.set_lease_deadline(Some(Time::NEVER), script.now);
-        let correlation = script.send();
-        let until = script.now.plus_ms(150);
-        assert_eq!(script.next_question(150).is_some(), round == 0);
-        script.now = until;
-        script.reply_to(correlation);
+fn cell_that_is_always_slow_is_pinged_only_at_first() {
+    for latency_ms in [150, 1_500, 4_500] {
+        let mut script = Script::after_slow_reply(latency_ms);
+        for _ in 0..5 {
+            let correlation = script.send();
+            assert_eq!(script.next_question(latency_ms), None, "with a latency of {latency_ms} ms");
+            script.reply_to(correlation);
+        }
+    }
+}
+
+#[test]
+fn prompt_reply_restores_the_ping_delay() {
+    let mut script = Script::after_slow_reply(4_500);
+    let correlation = script.send();
+    script.flush();
+    script.reply_to(correlation);
+    script.send();
+    assert!(script.next_attempt(ELECTION_MS.into()).is_some());
+}
+
+#[test]
+fn slow_member_that_falls_silent_is_left_before_the_deadline() {
+    // Without other members, there is no reserve.
+    for (has_other_members, dial_ms_max) in [(true, 3_600), (false, 5_700)] {
+        let mut script = Script::after_slow_reply(60_000);
+        script.link.dialer.has_other_members = has_other_members;
+        script.link.on_ttl(TTL_MS);
+        script.link.set_lease_deadline(Some(script.now.plus_ms(6_000)), script.now);
+        script.send();
+        assert!(script.next_attempt(dial_ms_max).is_some(), "other members: {has_other_members}");
     }
 }
