@@ -39,7 +39,8 @@ const TURN_COST: usize = 224;
 const FRAME_COST: usize = 32;
 /// Bytes of output that cost one unit.
 const BYTES_PER_UNIT: usize = 128;
-/// Pause after the budget is spent, which leaves most of the CPU to other requests.
+/// Time from the start of an iteration that spent the budget to the next batch. It leaves CPU time to other
+/// requests, unless that iteration took longer.
 const PAUSE: Span = Span::from_ms(1);
 
 impl Cell {
