@@ -37,7 +37,7 @@ use self::handshake::HELLO_CORRELATION;
 pub use self::handshake::describe_rejection;
 pub use self::history::truncate_utf8;
 pub use self::known_cell::KnownCell;
-use self::silence::Silence;
+use self::silence::{Doubt, Silence};
 use crate::collections::IdMap;
 use crate::config::ClientConfig;
 use crate::outcome::{Action, ConnectionId, Failure};
@@ -176,6 +176,9 @@ impl<T> Link<T> {
         if !self.dialer.is_current(connection) {
             let has_frame = self.dialer.read(connection, bytes, now);
             self.handle_dialer_events();
+            if let Some(reason) = self.dialer.quota_refusal.take() {
+                self.leave_member_if_silent(&reason, now);
+            }
             return has_frame.then_some(Incoming::Handled);
         }
         if buffer.connection.replace(connection) != Some(connection) {
@@ -259,7 +262,9 @@ impl<T> Link<T> {
         if self.is_ready()
             && self.silence.as_ref().is_none_or(|it| since < it.since && it.is_path_confirmed())
         {
-            self.silence = Some(Silence::new(since, &self.dialer.pacing, now));
+            let mut silence = Silence::new(since, &self.dialer.pacing, now);
+            silence.next_ping = silence.next_ping.max(self.dialer.first_ping_time(now));
+            self.silence = Some(silence);
         }
     }
 
@@ -395,6 +400,15 @@ impl<T> Link<T> {
 
     fn is_doubted(&self, now: Time) -> bool {
         self.doubt_time().is_some_and(|at| at <= now)
+    }
+
+    /// Closes the connection if the member has failed a ping. Otherwise pings it, for the next call.
+    fn leave_member_if_silent(&mut self, reason: &str, now: Time) {
+        if self.is_doubted(now) && self.silence.as_ref().is_some_and(|it| it.doubt() == Doubt::MemberSilent) {
+            self.fail_over(reason, now);
+        } else {
+            self.ping(now);
+        }
     }
 
     fn handle_dialer_events(&mut self) {

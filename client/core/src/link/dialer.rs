@@ -143,6 +143,9 @@ pub(super) struct Dialer {
     pub(super) events: VecDeque<DialerEvent>,
     /// Whether the cell had several members when the link last heard of them.
     pub(super) has_other_members: bool,
+    /// Why a full quota has refused an attempt while a renewal is late. The link takes it after
+    /// [`Dialer::read`], because only a ping can show whether its own connection should make room.
+    pub(super) quota_refusal: Option<String>,
     prefers_leader: bool,
     /// The term of the latest stream.
     term: Term,
@@ -167,6 +170,7 @@ impl Dialer {
             member: None,
             events: VecDeque::new(),
             has_other_members: false,
+            quota_refusal: None,
             prefers_leader: config.prefer_leader,
             term: Term(0),
             state: State::Idle { not_before: Time(0) },
@@ -254,6 +258,18 @@ impl Dialer {
     /// ignore it.
     pub(super) fn record_latency(&mut self, ms: u64) {
         self.pacing.latency_ms = if self.budget.deadline.is_some() { ms } else { 0 };
+    }
+
+    /// The earliest time to ping about a request that is sent `now`.
+    ///
+    /// A ping with every keep-alive would double the load of an overloaded cell, and so keep it overloaded.
+    /// A link can afford to wait for a slow reply if its reserve starts a search even without a ping.
+    pub(super) fn first_ping_time(&self, now: Time) -> Time {
+        if self.renewal_late_time().is_none() && self.state != State::Doubting(Doubt::RenewalLate) {
+            return now;
+        }
+        let expected_ms = self.pacing.latency_ms.min(self.pacing.silence_ms);
+        now.plus_ms(2 * expected_ms)
     }
 
     pub(super) fn set_lease_deadline(&mut self, deadline: Option<Time>, now: Time) {

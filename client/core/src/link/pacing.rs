@@ -76,13 +76,8 @@ impl Pacing {
 
     /// When to ping next, if input has been due `since` then. The intervals double, so that pings do not add
     /// much to the load of a slow cell.
-    ///
-    /// A reply that is as slow as the previous one causes no ping, even beyond the silence timeout. A ping
-    /// with every keep-alive would double the load of an overloaded cell, and so keep it overloaded.
     pub(super) fn ping_time(&self, since: Time, now: Time) -> Time {
-        let interval_ms = now.ms_since(since).clamp(self.ping_delay_ms(), self.silence_ms.div_ceil(2));
-        let expected_ms = self.latency_ms.min(self.silence_ms);
-        since.max(now).plus_ms(interval_ms.max(2 * expected_ms))
+        since.max(now).plus_ms(now.ms_since(since).clamp(self.ping_delay_ms(), self.silence_ms.div_ceil(2)))
     }
 
     /// When to doubt a member that has not answered a ping.
@@ -114,7 +109,8 @@ impl Pacing {
         self.paused_until.plus_ms(self.doubt_delay_ms)
     }
 
-    /// The shortest wait before a ping, and for its reply.
+    /// It follows the latency, because a ping with every keep-alive would double the load of an overloaded
+    /// cell.
     fn ping_delay_ms(&self) -> u64 {
         (self.election_ms * 2 / 5).max(2 * self.latency_ms).clamp(1, self.silence_ms.div_ceil(2))
     }

@@ -195,6 +195,8 @@ impl Dialer {
             // The link's own connection may fill the quota. Another client could take its place, so this is
             // the last resort.
             self.fail_over(reason, now);
+        } else if status == Status::QuotaExceeded && self.state == State::Doubting(Doubt::RenewalLate) {
+            self.quota_refusal = Some(reason.to_owned());
         }
     }
 

@@ -9,10 +9,15 @@ impl Script {
     fn renewing() -> Script {
         let mut script = Script::ready(&KnownCell::default(), Target::Leader);
         (0..3).for_each(|_| script.link.dialer.budget.spend(script.now));
-        script.link.on_ttl(TTL_MS);
-        script.link.set_lease_deadline(Some(script.now.plus_ms(6_000)), script.now);
-        script.send();
+        script.renew();
         script
+    }
+
+    /// Sends a keep-alive, with two thirds of the TTL left.
+    fn renew(&mut self) {
+        self.link.on_ttl(TTL_MS);
+        self.link.set_lease_deadline(Some(self.now.plus_ms(6_000)), self.now);
+        self.send();
     }
 
     /// A link with sessions, whose member has answered its pings, and its request after `latency_ms`.
@@ -122,14 +127,49 @@ fn prompt_reply_restores_the_ping_delay() {
 }
 
 #[test]
-fn slow_member_that_falls_silent_is_left_before_the_deadline() {
-    // Without other members, there is no reserve.
-    for (has_other_members, dial_ms_max) in [(true, 3_600), (false, 5_700)] {
-        let mut script = Script::after_slow_reply(60_000);
-        script.link.dialer.has_other_members = has_other_members;
-        script.link.on_ttl(TTL_MS);
-        script.link.set_lease_deadline(Some(script.now.plus_ms(6_000)), script.now);
-        script.send();
-        assert!(script.next_attempt(dial_ms_max).is_some(), "other members: {has_other_members}");
+fn slow_reply_delays_a_search_only_until_the_reserve() {
+    let mut script = Script::after_slow_reply(4_000);
+    script.renew();
+    let (first_asked, _) = script.next_question(3_600).unwrap();
+    assert_ne!(first_asked, script.current());
+}
+
+#[test]
+fn slow_reply_delays_no_search_without_other_members() {
+    let mut script = Script::after_slow_reply(4_000);
+    script.link.dialer.has_other_members = false;
+    script.renew();
+    assert!(script.next_attempt((TTL_MS / 4).into()).is_some());
+}
+
+#[test]
+fn slow_admission_during_the_reserve_delays_no_search() {
+    let mut script = Script::ready(&KnownCell::default(), Target::Leader);
+    script.link.on_ttl(30_000);
+    script.link.set_lease_deadline(Some(script.now.plus_ms(8_000)), script.now);
+    let (attempt, address) = script.next_attempt(1_000).unwrap();
+    script.run(3_000, |_, _| false);
+    script.answer(attempt, &reply(address[..1].parse().unwrap(), 1, 5));
+    assert_eq!(script.current(), attempt);
+    script.send();
+    assert!(script.next_attempt(2_500).is_some());
+}
+
+#[test]
+fn full_quota_closes_a_slow_connection_only_if_it_is_silent() {
+    for answers_pings in [true, false] {
+        let mut script = Script::after_slow_reply(4_000);
+        let member = script.current();
+        script.renew();
+        let until = script.now.plus_ms(5_800);
+        while let Some((connection, _)) = script.next_question(until.ms_since(script.now)) {
+            if connection != member {
+                script.answer_hello(connection, &reply(2, 1, 5));
+                script.answer_stream(connection, &Reply::Rejected(Rejection::new(Status::QuotaExceeded, "")));
+            } else if answers_pings {
+                script.answer(member, &reply(1, 1, 5));
+            }
+        }
+        assert_eq!(script.open.contains_key(&member), answers_pings);
     }
 }
