@@ -37,7 +37,7 @@ use self::handshake::HELLO_CORRELATION;
 pub use self::handshake::describe_rejection;
 pub use self::history::truncate_utf8;
 pub use self::known_cell::KnownCell;
-use self::silence::{Doubt, Silence};
+use self::silence::Silence;
 use crate::collections::IdMap;
 use crate::config::ClientConfig;
 use crate::outcome::{Action, ConnectionId, Failure};
@@ -404,7 +404,9 @@ impl<T> Link<T> {
 
     /// Closes the connection if the member has failed a ping. Otherwise pings it, for the next call.
     fn leave_member_if_silent(&mut self, reason: &str, now: Time) {
-        if self.is_doubted(now) && self.silence.as_ref().is_some_and(|it| it.doubt() == Doubt::MemberSilent) {
+        if self.silence.as_ref().is_some_and(|it| it.has_member_failed(&self.dialer.pacing, now)) {
+            // The refusals have raised the backoff, and the deadline is near.
+            self.dialer.pacing.retries = 0;
             self.fail_over(reason, now);
         } else {
             self.ping(now);

@@ -84,6 +84,11 @@ impl Silence {
         self.is_overdue || self.is_leader_cut_off
     }
 
+    /// Whether the member has had its time to answer a ping, and has not.
+    pub(super) fn has_member_failed(&self, pacing: &Pacing, now: Time) -> bool {
+        self.member_pinged_at.is_some_and(|at| pacing.doubt_time(at) <= now)
+    }
+
     pub(super) fn doubt(&self) -> Doubt {
         if self.is_leader_cut_off && !self.is_overdue {
             Doubt::LeaderCutOff

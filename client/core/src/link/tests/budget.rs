@@ -20,6 +20,11 @@ impl Script {
         self.send();
     }
 
+    fn refuse_at_quota(&mut self, attempt: ConnectionId) {
+        self.answer_hello(attempt, &reply(2, 1, 5));
+        self.answer_stream(attempt, &Reply::Rejected(Rejection::new(Status::QuotaExceeded, "")));
+    }
+
     /// A link with sessions, whose member has answered its pings, and its request after `latency_ms`.
     fn after_slow_reply(latency_ms: u64) -> Script {
         let mut script = Script::ready(&KnownCell::default(), Target::Leader);
@@ -78,8 +83,7 @@ fn full_quota_costs_no_working_connection() {
             script.notify(&ServerEvent::ShuttingDown);
         }
         let (other, _) = script.next_attempt(200).unwrap();
-        script.answer_hello(other, &reply(2, 1, 5));
-        script.answer_stream(other, &Reply::Rejected(Rejection::new(Status::QuotaExceeded, "")));
+        script.refuse_at_quota(other);
         assert_eq!(script.current(), connection);
     }
 }
@@ -156,20 +160,29 @@ fn slow_admission_during_the_reserve_delays_no_search() {
 }
 
 #[test]
-fn full_quota_closes_a_slow_connection_only_if_it_is_silent() {
-    for answers_pings in [true, false] {
-        let mut script = Script::after_slow_reply(4_000);
-        let member = script.current();
-        script.renew();
-        let until = script.now.plus_ms(5_800);
-        while let Some((connection, _)) = script.next_question(until.ms_since(script.now)) {
-            if connection != member {
-                script.answer_hello(connection, &reply(2, 1, 5));
-                script.answer_stream(connection, &Reply::Rejected(Rejection::new(Status::QuotaExceeded, "")));
-            } else if answers_pings {
-                script.answer(member, &reply(1, 1, 5));
-            }
-        }
-        assert_eq!(script.open.contains_key(&member), answers_pings);
+fn slow_connection_that_falls_silent_makes_room_in_a_full_quota() {
+    let mut script = Script::after_slow_reply(4_000);
+    let member = script.current();
+    script.renew();
+    let until = script.now.plus_ms(5_800);
+    while script.open.contains_key(&member) {
+        let (attempt, _) = script.next_attempt(until.ms_since(script.now)).unwrap();
+        script.refuse_at_quota(attempt);
+    }
+    assert!(script.next_question(0).is_some(), "the link must take the free place at once");
+}
+
+#[test]
+fn full_quota_costs_no_connection_whose_member_answers_for_a_slow_leader() {
+    let mut script = Script::after_slow_reply(4_000);
+    let member = script.current();
+    script.renew();
+    let until = script.now.plus_ms(5_800);
+    while let Some((attempt, _)) = script.next_attempt(until.ms_since(script.now)) {
+        script.answer_hello(member, &reply(1, 1, 5));
+        // The refusal overtakes the reply to this ping.
+        script.link.ping(script.now);
+        script.refuse_at_quota(attempt);
+        assert!(script.open.contains_key(&member));
     }
 }
