@@ -92,8 +92,9 @@ fn failover_reports_downtime_and_no_violation() {
 
 #[test]
 fn scale_compares_clusters_and_reports_the_caps() {
+    // The backlog is judged by the last quarter of the run, which must outlast a brief stall of the host.
     let small =
-        "--group-size 3 --steady-groups 1,2 --capped-groups 1,2 --seconds 1 --rate 1000 --clients 512";
+        "--group-size 3 --steady-groups 1,2 --capped-groups 1,2 --seconds 4 --rate 1000 --clients 512";
     let arguments = format!("scale {small} --cpu-percent 10 --election-ms-min 1000 --svg scale.svg --disk .");
     let mut run = Loadgen::run(&arguments);
     if run.has_line(&["cannot cap"]) {
