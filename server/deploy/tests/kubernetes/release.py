@@ -131,6 +131,13 @@ def lockstep(pod, command, code=0):
     return run(f"kubectl exec {pod} -- lockstep {command}", code)
 
 
+def delete_pods(*pods):
+    """Waits by uid, because kubectl can wait forever on a replacement of the same name (kubernetes/kubernetes#135562)."""
+    old = {get(f"pod {pod}")["metadata"]["uid"] for pod in pods}
+    run(f"kubectl delete pod {' '.join(pods)} --wait=false")
+    wait("the old pods are gone", lambda: old.isdisjoint(it["metadata"]["uid"] for it in get("pods")["items"]))
+
+
 def await_running(*pods):
     for pod in pods:
         run(f"kubectl wait pod/{pod} --for=create --timeout 3m")

@@ -4,7 +4,7 @@ import time
 
 from clients import Clients
 from cluster import get
-from release import NODES, SETTLE_SECONDS, Release, await_running, is_rolled_out, lockstep, pod_ids, pods_of
+from release import NODES, SETTLE_SECONDS, Release, await_running, delete_pods, is_rolled_out, lockstep, pod_ids, pods_of
 from shell import run, wait
 
 SURVIVORS = "lockstep-a-1 lockstep-a-2"
@@ -25,7 +25,7 @@ def expect_roll_to_wait(release):
 def roll_without_first_pod(release, clients):
     before = pod_ids(SURVIVORS)
     change_nodes(release, nodeSelector={"host": "missing"})
-    run("kubectl delete pod lockstep-a-0")
+    delete_pods("lockstep-a-0")
     change_nodes(release, podAnnotations={"changed": "yes"})
     run("kubectl rollout restart statefulset/lockstep-a")
     expect_roll_to_wait(release)
@@ -79,7 +79,8 @@ def start_cold_without_first_pod(release):
     volume = get("pvc data-lockstep-a-0")["spec"]["volumeName"]
     path = get(f"pv {volume}")["spec"]["local"]["path"]
     change_nodes(release, config="unknown = 1")
-    run(f"kubectl delete pod {NODES}; mv {path} {path}.lost")
+    delete_pods(*pods_of("a"))
+    run(f"mv {path} {path}.lost")
     await_running(*pods_of("a")[1:])
     change_nodes(release, config="")
     expect_roll_to_wait(release)

@@ -3,7 +3,7 @@
 import json
 import time
 
-from release import NODES, SETTLE_SECONDS, Release, await_running, groups, lockstep, pod_ids, pods_of
+from release import NODES, SETTLE_SECONDS, Release, await_running, delete_pods, groups, lockstep, pod_ids, pods_of
 from shell import run, wait
 
 
@@ -88,7 +88,8 @@ def reinstall_without_first_group(release):
     assert "lockstep init" not in release.helm()
     assert release.verify("a reinstall resumes the cluster") > token
 
-    run("kubectl delete pvc -l lockstep/group=c --wait=false; kubectl delete pod -l lockstep/group=c")
+    run("kubectl delete pvc -l lockstep/group=c --wait=false")
+    delete_pods(*pods_of("c"))
     await_running(*pods_of("c"))
     lockstep("lockstep-c-0", "init", 69)
     print("ok: a group that lost its volumes cannot be initialized", flush=True)

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from clients import Clients
 from cluster import STATE, get
-from release import Release, await_running, pods_of
+from release import Release, await_running, delete_pods, pods_of
 from shell import run, wait
 
 # Half a session TTL. It includes the time until kube-proxy routes to the new pod.
@@ -23,7 +23,7 @@ def events(pod, *messages):
 
 def restart(pod):
     """Returns the Unix time at which the new pod began to serve."""
-    run(f"kubectl delete pod {pod}")
+    delete_pods(pod)
     await_running(pod)
     wait(f"{pod} serves", lambda: events(pod, "serving"))
     return datetime.fromisoformat(events(pod, "serving")[0]["timestamp"]).timestamp()

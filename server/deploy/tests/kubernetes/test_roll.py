@@ -4,7 +4,7 @@ import json
 
 from clients import Clients
 from cluster import get
-from release import NODES, Release, await_running, is_rolled_out, pod_ids, pods_of
+from release import NODES, Release, await_running, delete_pods, is_rolled_out, pod_ids, pods_of
 from shell import run, wait
 
 
@@ -73,7 +73,7 @@ def repair_two_crashed_pods(release):
     survivor = get("pod lockstep-a-2")["metadata"]["uid"]
     without_rollback = release.block("helm upgrade").replace("--atomic", "")
     assert "misspelt" in release.deploy(without_rollback, 1, {"node": release.values["node"] | {"config": "misspelt = 1"}})
-    run("kubectl delete pod lockstep-a-0 lockstep-a-1")
+    delete_pods("lockstep-a-0", "lockstep-a-1")
     wait("two pods crash", lambda: run(f"kubectl get pods {NODES}").count("CrashLoopBackOff") == 2)
     run("kubectl wait pod -l app.kubernetes.io/component=proxy --for=condition=Ready=false --timeout 2m")
     release.helm()
