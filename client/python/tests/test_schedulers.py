@@ -2,13 +2,16 @@
 
 import contextlib
 import os
+import re
 import signal
+import subprocess
+import sys
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-from conftest import example, wait_until
+from conftest import BINARY, example, wait_until
 from lockstep.testing import Server
 from test_frameworks import serving
 
@@ -59,6 +62,27 @@ def install(replica: Path) -> None:
         (replica / name).write_text(code.replace(hourly, faster))
 
 
+@pytest.fixture(autouse=True)
+def documented_policy(server: Server, tmp_path: Path) -> None:
+    """Give the server's clients the namespaces and quotas of the tenant `shop` in docs/ops/security.md."""
+    guide = (Path(__file__).parents[3] / "docs/ops/security.md").read_text()
+    [shop] = re.findall(r'(?s)policy.toml <<EOF\n(.*?)\[principals."token:billing"\]', guide)
+    # The tests also revoke.
+    policy = shop.replace('[principals."cert:shop"]', "[principals.anonymous]\ncluster_admin = true")
+    (tmp_path / "policy.toml").write_text(policy.replace("cert:shop", "anonymous"))
+    subprocess.run([BINARY, "policy", "apply", "policy.toml"], cwd=tmp_path, check=True)
+
+
+def test_hourly_and_daily_jobs_fit_the_documented_policy(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(
+        "rows_of = lambda period: ['hourly']\nwrite = lambda row, fence: print(row)"
+    )
+    hourly = example("# report.py") + "run_report(current_period())\n"
+    daily = "day = 1\nsend_report = lambda: print('daily')\n" + example("min_hold=86_400")
+    output = subprocess.check_output([sys.executable, "-c", hourly + daily], cwd=tmp_path, text=True)
+    assert output.split() == ["hourly", "daily"]
+
+
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("framework", COMMANDS)
 def test_each_period_runs_once_despite_a_lost_lock_and_a_killed_holder(
@@ -92,7 +116,7 @@ def test_each_period_runs_once_despite_a_lost_lock_and_a_killed_holder(
         wait_for_runs(2)
 
         log = replica_of[stall_next_run().process_group] / "log"
-        server.revoke("/ls/shop/report")
+        server.revoke("/ls/shop-jobs/report")
         wait_until(lambda: "LockLostError" in log.read_text())
 
         holder = replica_of[stall_next_run().process_group]
