@@ -44,7 +44,10 @@ type Client struct {
 
 // New returns a client, which connects on first use. It fails with [ErrInvalid] if a setting or file is unusable.
 func New(config Config) (*Client, error) {
-	config = config.withDefaults()
+	config, err := config.withDefaults()
+	if err != nil {
+		return nil, fmt.Errorf("lockstep: %w", invalid(err))
+	}
 	c := &Client{
 		ttl:         config.TTL,
 		id:          config.ClientID,
@@ -56,7 +59,6 @@ func New(config Config) (*Client, error) {
 	}
 	c.open, c.endOpen = context.WithCancelCause(context.Background())
 	c.cleanup, c.endCleanup = context.WithCancelCause(context.Background())
-	var err error
 	if c.transport, err = newTransport(c.cleanup, config, c.reporter); err != nil {
 		return nil, fmt.Errorf("lockstep: %w", invalid(err))
 	}

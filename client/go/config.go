@@ -21,6 +21,10 @@ type Config struct {
 	// Proxies lists addresses as host:port or as URLs. The client uses one IP address at a time. If that fails, it moves
 	// to the next, and resolves the name again. The default is LOCKSTEP_PROXY (comma-separated), or 127.0.0.1:7410.
 	Proxies []string
+	// KeepProxyOrder makes the client try its proxies in the given order, and a name's addresses in the resolver's.
+	// Otherwise it shuffles both, so that a fleet spreads over them. The default is LOCKSTEP_KEEP_PROXY_ORDER, which is
+	// "true" or "false".
+	KeepProxyOrder bool
 	// TTL is how long locks last after the client has crashed or lost contact, from 1 s to 60 s. The default is 10 s.
 	TTL time.Duration
 	// CallTimeout is how long a call that does not wait for a lock retries during an outage, unless its context ends
@@ -35,23 +39,26 @@ type Config struct {
 	Listener Listener
 
 	// CAFile has the trusted CAs in PEM format, and enables TLS. The default is LOCKSTEP_TLS_CA.
+	//
+	// Each new connection reads the three TLS files again. While they are unusable, their previous contents apply.
 	CAFile string
-	// CertFile and KeyFile have the client certificate in PEM format, and are read for each new connection. The
-	// defaults are LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY.
+	// CertFile and KeyFile have the client certificate in PEM format. The defaults are LOCKSTEP_TLS_CERT and
+	// LOCKSTEP_TLS_KEY.
 	CertFile, KeyFile string
 	// TLS enables TLS with custom settings, instead of the three files.
 	TLS *tls.Config
 
 	// Token is a bearer token. It needs TLS, except on loopback. The default is LOCKSTEP_AUTH_TOKEN.
 	Token string
-	// TokenFile has the token instead, and is read for each request. The default is LOCKSTEP_TOKEN_FILE.
+	// TokenFile has the token instead, and is read for each request. While it is missing or malformed, the previous
+	// token applies. The default is LOCKSTEP_TOKEN_FILE.
 	TokenFile string
 
 	// IgnoreEnvironment disables all of these environment variables.
 	IgnoreEnvironment bool
 }
 
-func (c Config) withDefaults() Config {
+func (c Config) withDefaults() (Config, error) {
 	getenv := os.Getenv
 	if c.IgnoreEnvironment {
 		getenv = func(string) string { return "" }
@@ -59,10 +66,19 @@ func (c Config) withDefaults() Config {
 	if len(c.Proxies) == 0 {
 		c.Proxies = strings.Split(cmp.Or(getenv("LOCKSTEP_PROXY"), "127.0.0.1:7410"), ",")
 	}
+	switch value := getenv("LOCKSTEP_KEEP_PROXY_ORDER"); value {
+	case "", "false":
+	case "true":
+		c.KeepProxyOrder = true
+	default:
+		return c, fmt.Errorf("LOCKSTEP_KEEP_PROXY_ORDER must be true or false, got %q", value)
+	}
 	if c.TLS == nil {
 		c.CAFile = cmp.Or(c.CAFile, getenv("LOCKSTEP_TLS_CA"))
 		c.CertFile = cmp.Or(c.CertFile, getenv("LOCKSTEP_TLS_CERT"))
 		c.KeyFile = cmp.Or(c.KeyFile, getenv("LOCKSTEP_TLS_KEY"))
+	} else {
+		c.TLS = c.TLS.Clone()
 	}
 	if c.Token == "" && c.TokenFile == "" {
 		c.Token = getenv("LOCKSTEP_AUTH_TOKEN")
@@ -73,7 +89,7 @@ func (c Config) withDefaults() Config {
 	c.TTL = cmp.Or(c.TTL, 10*time.Second)
 	c.CallTimeout = cmp.Or(c.CallTimeout, 10*time.Second)
 	c.Logger = cmp.Or(c.Logger, slog.Default())
-	return c
+	return c, nil
 }
 
 func (c Config) validate() error {
@@ -92,8 +108,7 @@ func (c Config) validate() error {
 	case c.Token != "" && c.TokenFile != "":
 		return errors.New("set either a token or a token file")
 	}
-	_, err := c.token()
-	return cmp.Or(err, checkRange("TTL", c.TTL, time.Second, time.Minute))
+	return checkRange("TTL", c.TTL, time.Second, time.Minute)
 }
 
 func (c Config) hasTLSFiles() bool {
@@ -135,10 +150,11 @@ func (c Config) token() (string, error) {
 	return token, nil
 }
 
-// tlsConfig returns the settings for https addresses.
+// tlsConfig returns the current settings for https addresses. Those from files resume no sessions, so each handshake
+// verifies the server against the current CAs.
 func (c Config) tlsConfig() (*tls.Config, error) {
 	if c.TLS != nil {
-		return c.TLS.Clone(), nil
+		return c.TLS, nil
 	}
 	config := &tls.Config{}
 	if c.CAFile != "" {
@@ -148,10 +164,12 @@ func (c Config) tlsConfig() (*tls.Config, error) {
 		}
 	}
 	if c.CertFile != "" {
-		config.GetClientCertificate = c.loadCertificate
-		if _, err := config.GetClientCertificate(nil); err != nil {
+		certificate, err := c.loadCertificate()
+		if err != nil {
 			return nil, fmt.Errorf("cannot load the client certificate or its key: %w", err)
 		}
+		// Unlike the field Certificates, this also presents a certificate whose CA the server does not list.
+		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return certificate, nil }
 	}
 	return config, nil
 }

@@ -217,7 +217,7 @@ func TestCallersWithShortDeadlinesLeaveAFrozenProxy(t *testing.T) {
 	t.Parallel()
 	frozen := forward(t, "127.0.0.1:1")
 	frozen.isStalling.Store(true)
-	client := open(t, lockstep.Config{Proxies: []string{frozen.address, server.Proxy}})
+	client := open(t, lockstep.Config{Proxies: []string{frozen.address, server.Proxy}, KeepProxyOrder: true})
 	eventually(t, "an acquire succeeds", func() bool {
 		ctx, cancel := context.WithTimeout(background, 300*time.Millisecond)
 		defer cancel()

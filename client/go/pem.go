@@ -52,7 +52,7 @@ func loadCAs(path string) (*x509.CertPool, error) {
 	return pool, nil
 }
 
-func (c Config) loadCertificate(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+func (c Config) loadCertificate() (*tls.Certificate, error) {
 	chain, err := readPEM(c.CertFile)
 	if err != nil {
 		return nil, err

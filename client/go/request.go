@@ -8,7 +8,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"io"
 	"net/http"
 	"strings"
@@ -163,11 +162,7 @@ func (t *transport) newPost(ctx context.Context, base string, r *request) (*http
 		return nil, err
 	}
 	post.Header.Set("Content-Type", "application/json")
-	token, err := t.config.token()
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrDenied, err)
-	}
-	if token != "" {
+	if token := t.token(); token != "" {
 		post.Header.Set("Authorization", "Bearer "+token)
 	}
 	return post, nil

@@ -29,6 +29,7 @@ const (
 type transport struct {
 	config   Config
 	reporter reporter
+	token    func() string
 	urls     []*url.URL
 	pool     *pool.Pool
 	replies  replyTimes
@@ -49,11 +50,15 @@ func newTransport(open context.Context, config Config, reporter reporter) (*tran
 	if err := config.validate(); err != nil {
 		return nil, err
 	}
-	tlsConfig, err := config.tlsConfig()
+	token, err := newReloader(config.token, config.Logger, "lockstep: cannot reload the token file; using the previous token")
 	if err != nil {
 		return nil, err
 	}
-	t := &transport{config: config, reporter: reporter}
+	tlsConfig, err := newReloader(config.tlsConfig, config.Logger, "lockstep: cannot reload the TLS files; using the previous ones")
+	if err != nil {
+		return nil, err
+	}
+	t := &transport{config: config, reporter: reporter, token: token}
 	t.silenceMax = min(max(config.TTL/5, 500*time.Millisecond), 2*time.Second)
 	for _, address := range config.Proxies {
 		url, err := config.proxyURL(address)
@@ -62,7 +67,7 @@ func newTransport(open context.Context, config Config, reporter reporter) (*tran
 		}
 		t.urls = append(t.urls, url)
 	}
-	t.pool = pool.New(open, t.urls, tlsConfig, t.silenceMax)
+	t.pool = pool.New(open, t.urls, pool.Settings{TLS: tlsConfig, SilenceMax: t.silenceMax, KeepOrder: config.KeepProxyOrder})
 	return t, nil
 }
 
@@ -105,7 +110,7 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 			if !hasAlternative && attempt >= t.pool.Rotation() && !t.toleratesRejection() {
 				return fmt.Errorf("%w: %w; %s", ErrDenied, failure, t.config.tlsAdvice())
 			}
-		case errors.Is(err, ErrDenied) && (!isResponse || response.Reason == "UNAUTHENTICATED"):
+		case isResponse && response.Reason == "UNAUTHENTICATED":
 			if !t.toleratesRejection() {
 				return err
 			}

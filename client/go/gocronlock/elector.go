@@ -21,6 +21,9 @@ import (
 // retryDelay follows an error that ends a campaign, such as a missing permission.
 const retryDelay = 10 * time.Second
 
+// graceCheckInterval is the shortest time between two checks for a post-restore grace period.
+const graceCheckInterval = time.Minute
+
 // ErrNotLeader means that this replica must not run jobs now.
 var ErrNotLeader = errors.New("gocronlock: this replica is not the leader")
 
@@ -31,7 +34,8 @@ type ElectorConfig struct {
 	// MaxSkew is how far apart the replicas' ticks can be. A new leader skips its ticks for this long, because the previous
 	// leader may have run them. The default is 3 s.
 	MaxSkew time.Duration
-	// Logger receives warnings about failed campaigns and revoke requests. The default is [slog.Default].
+	// Logger receives warnings about failed campaigns, revoke requests and the grace period after a restore. The default
+	// is [slog.Default].
 	Logger *slog.Logger
 }
 
@@ -41,6 +45,8 @@ type Elector struct {
 	config  ElectorConfig
 	stop    context.CancelFunc
 	stopped chan struct{}
+	// skipped signals that a run was skipped.
+	skipped chan struct{}
 	// term is nil unless this replica has led for MaxSkew.
 	term atomic.Pointer[lockstep.Lock]
 	// running is read-locked during each run of NewJob.
@@ -59,7 +65,8 @@ func NewElector(client *lockstep.Client, config ElectorConfig) (*Elector, error)
 	config.MaxSkew = cmp.Or(config.MaxSkew, 3*time.Second)
 	config.Logger = cmp.Or(config.Logger, slog.Default())
 	open, stop := context.WithCancel(context.Background())
-	e := &Elector{config: config, stop: stop, stopped: make(chan struct{})}
+	e := &Elector{config: config, stop: stop, stopped: make(chan struct{}), skipped: make(chan struct{}, 1)}
+	go e.reportGracePeriod(open, client)
 	go e.campaign(open, client)
 	return e, nil
 }
@@ -103,6 +110,10 @@ func (e *Elector) Close() {
 func (e *Elector) currentTerm() (*lockstep.Lock, error) {
 	lock := e.term.Load()
 	if lock == nil {
+		select {
+		case e.skipped <- struct{}{}:
+		default:
+		}
 		return nil, ErrNotLeader
 	}
 	if _, err := lock.Fence(); err != nil {
@@ -125,6 +136,26 @@ func (e *Elector) campaign(open context.Context, client *lockstep.Client) {
 		case <-time.After(retryDelay):
 		case <-open.Done():
 			return
+		}
+	}
+}
+
+// reportGracePeriod explains the runs that are skipped after a restore, when no replica can be elected.
+func (e *Elector) reportGracePeriod(open context.Context, client *lockstep.Client) {
+	var checkedAt time.Time
+	for {
+		select {
+		case <-e.skipped:
+		case <-e.stopped:
+			return
+		}
+		if time.Since(checkedAt) < graceCheckInterval {
+			continue
+		}
+		checkedAt = time.Now()
+		if info, err := client.Get(open, e.config.Name); err == nil && info.GraceLeft > 0 {
+			busy := &lockstep.BusyError{GraceLeft: info.GraceLeft}
+			e.config.Logger.Warn("gocronlock: no replica can be elected, so no jobs run", "name", e.config.Name, "error", busy)
 		}
 	}
 }

@@ -25,13 +25,14 @@ var ErrTooSoon = errors.New("the job is due more often than the locker's Period;
 
 // LockerConfig has the settings of a [Locker]. All replicas must use the same Prefix and Period.
 type LockerConfig struct {
-	// Prefix is required, such as /ls/shop/jobs. A job's lock is below it, with the job's escaped name.
+	// Prefix is required, such as /ls/shop-jobs. A job's lock is below it, with the job's escaped name. The
+	// namespace's max_lease must be at least 3/4 of Period.
 	Prefix string
 	// Period is the shortest time between two ticks of a job, from 1 s to 24 h. Use 24 h for rarer jobs. It is required,
 	// because gocron does not pass the schedule to a locker, and a guess would repeat or skip runs.
 	Period time.Duration
-	// Logger receives a warning for each run that is skipped for a reason other than a busy lock. The default is
-	// [slog.Default].
+	// Logger receives a warning for each run that is skipped for a reason other than another run, such as an outage or
+	// the grace period after a restore. The default is [slog.Default].
 	Logger *slog.Logger
 }
 
@@ -49,7 +50,7 @@ type Locker struct {
 // NewLocker returns a locker, or [lockstep.ErrInvalid]. It does not connect.
 func NewLocker(client *lockstep.Client, config LockerConfig) (*Locker, error) {
 	if !lockName.MatchString(config.Prefix + "/job") {
-		return nil, fmt.Errorf("gocronlock: %w: Prefix must have the form /ls/NAMESPACE/PATH, got %q", lockstep.ErrInvalid, config.Prefix)
+		return nil, fmt.Errorf("gocronlock: %w: Prefix must have the form /ls/NAMESPACE or /ls/NAMESPACE/PATH, got %q", lockstep.ErrInvalid, config.Prefix)
 	}
 	if config.Period < time.Second || config.Period > 24*time.Hour {
 		return nil, fmt.Errorf("gocronlock: %w: Period must be between 1s and 24h (use 24h for rarer jobs), got %v",
@@ -103,7 +104,10 @@ func (l *Locker) Lock(ctx context.Context, job string) (gocron.Lock, error) {
 
 // skip logs an unexpected error, because gocron discards it unless the job has a listener.
 func (l *Locker) skip(ctx context.Context, job string, err error) error {
-	if ctx.Err() == nil && !errors.Is(err, lockstep.ErrBusy) {
+	var busy *lockstep.BusyError
+	// After a restore, a lock is busy although no other replica runs the job.
+	isExpected := errors.As(err, &busy) && busy.GraceLeft == 0
+	if ctx.Err() == nil && !isExpected {
 		l.config.Logger.WarnContext(ctx, "gocronlock: skipped a run", "job", job, "error", err)
 	}
 	return fmt.Errorf("gocronlock: job %s: %w", job, err)

@@ -18,11 +18,11 @@ import (
 )
 
 func addReport(scheduler gocron.Scheduler, client *lockstep.Client) (gocron.Job, error) {
-	locker, err := gocronlock.NewLocker(client, gocronlock.LockerConfig{Prefix: "/ls/shop/jobs", Period: time.Minute})
+	locker, err := gocronlock.NewLocker(client, gocronlock.LockerConfig{Prefix: "/ls/shop-jobs", Period: time.Hour})
 	if err != nil {
 		return nil, err
 	}
-	return locker.NewJob(scheduler, "report", gocron.CronJob("* * * * *", false), report)
+	return locker.NewJob(scheduler, "report", gocron.CronJob("0 * * * *", false), report)
 }
 
 func report(ctx context.Context, lock *lockstep.Lock) error {
@@ -61,7 +61,11 @@ func write(_ context.Context, fence uint64) error {
 
 func TestReadmeSnippetsRun(t *testing.T) {
 	t.Parallel()
-	client := locksteptest.NewFake(t).Client(t)
+	runSnippets(t, locksteptest.NewFake(t).Client(t))
+	runSnippets(t, startWithDocumentedPolicy(t).Client(t))
+}
+
+func runSnippets(t *testing.T, client *lockstep.Client) {
 	scheduler := startScheduler(t)
 	expect(t, must(addReport(scheduler, client)).RunNow(), nil)
 	receive(t, writes)

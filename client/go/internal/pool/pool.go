@@ -12,9 +12,11 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"math/rand/v2"
 	"net"
 	"net/url"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 )
@@ -45,10 +47,20 @@ const (
 	Critical
 )
 
+// Settings configure a [Pool].
+type Settings struct {
+	// TLS returns the configuration for a new connection.
+	TLS func() *tls.Config
+	// SilenceMax is how long an address may be unresponsive before calls leave it.
+	SilenceMax time.Duration
+	// KeepOrder disables the shuffling of proxies and addresses.
+	KeepOrder bool
+}
+
 // A Pool sends all calls to one address until it fails, and then moves to the next.
 type Pool struct {
-	tls *tls.Config
-	// silenceMax is how long an address may be unresponsive before calls leave it.
+	tls        func() *tls.Config
+	keepOrder  bool
 	silenceMax time.Duration
 	// open closes all connections when it ends.
 	open    context.Context
@@ -85,10 +97,13 @@ type Route struct {
 func (r Route) URL() string { return r.proxy.base }
 
 // New returns a pool that lasts until open ends. It connects on first use.
-func New(open context.Context, urls []*url.URL, tlsConfig *tls.Config, silenceMax time.Duration) *Pool {
-	p := &Pool{tls: tlsConfig, silenceMax: silenceMax, open: open}
+func New(open context.Context, urls []*url.URL, settings Settings) *Pool {
+	p := &Pool{tls: settings.TLS, keepOrder: settings.KeepOrder, silenceMax: settings.SilenceMax, open: open}
 	for _, u := range urls {
 		p.proxies = append(p.proxies, &proxy{url: u, base: u.String()})
+	}
+	if !p.keepOrder {
+		shuffle(p.proxies)
 	}
 	return p
 }
@@ -167,6 +182,9 @@ func (p *Pool) lookUp(proxy *proxy) {
 		ctx, cancel := context.WithTimeout(p.open, connectTimeout)
 		defer cancel()
 		ips, err := net.DefaultResolver.LookupHost(ctx, proxy.url.Hostname())
+		if !p.keepOrder {
+			ips = shuffleWithinFamilies(ips)
+		}
 
 		p.mu.Lock()
 		defer p.mu.Unlock()
@@ -198,4 +216,23 @@ func (p *Pool) setAddresses(proxy *proxy, ips []string) {
 		}
 	}
 	proxy.addresses = addresses
+}
+
+// shuffleWithinFamilies keeps the IP family that the resolver prefers first, because the other may be unreachable.
+func shuffleWithinFamilies(ips []string) []string {
+	var preferred, others []string
+	for _, ip := range ips {
+		if strings.Contains(ip, ":") == strings.Contains(ips[0], ":") {
+			preferred = append(preferred, ip)
+		} else {
+			others = append(others, ip)
+		}
+	}
+	shuffle(preferred)
+	shuffle(others)
+	return append(preferred, others...)
+}
+
+func shuffle[T any](items []T) {
+	rand.Shuffle(len(items), func(i, j int) { items[i], items[j] = items[j], items[i] })
 }
