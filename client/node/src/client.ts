@@ -8,6 +8,7 @@ import {
   invalid,
   LockBusyError,
 } from "./errors.js";
+import { GraceCheck } from "./grace.js";
 import { type Holder, type LockInfo, type TokenInfo, toHolder } from "./holders.js";
 import { acquireLease, checkLeaseTtl, type Lease, resumeLease } from "./lease.js";
 import { reportAcquire } from "./listener.js";
@@ -62,6 +63,7 @@ export interface CheckOptions extends AbortOptions {
  */
 export class Client implements AsyncDisposable {
   readonly #transport: Transport;
+  readonly #graceCheck: GraceCheck;
   /** The keys are namespaces. A namespace gets another session when its others are full. */
   readonly #sessions = new Map<string, Set<Session>>();
   readonly #closed = new Scope();
@@ -74,6 +76,7 @@ export class Client implements AsyncDisposable {
    */
   constructor(options: ClientOptions = {}) {
     this.#transport = (options as InternalOptions)?.[TRANSPORT] ?? new Transport(resolveSettings(options));
+    this.#graceCheck = new GraceCheck(this.#transport);
   }
 
   /**
@@ -113,10 +116,14 @@ export class Client implements AsyncDisposable {
     return this.#transport.holds.handOut(hold);
   }
 
-  /** Like {@link acquire} with `wait: false`, but returns `null` if the lock is taken. */
+  /**
+   * Like {@link acquire} with `wait: false`, but returns `null` if the lock is taken. It also returns `null` in the
+   * grace period after a restore, and then logs a warning once per namespace and minute.
+   */
   async tryAcquire(name: string, options: Omit<LockOptions, "wait"> = {}): Promise<Lock | null> {
     const request = new LockRequest(name, { ...options, wait: false });
     const hold = await this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
+    if (!hold) this.#graceCheck.onBusy(request);
     return hold && this.#transport.holds.handOut(hold);
   }
 

@@ -2,11 +2,11 @@
 //!
 //! Errors name a file by its setting and never quote its path, because that may be a misplaced secret.
 
-import { X509Certificate } from "node:crypto";
+import { createPrivateKey, X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { createSecureContext, type SecureContext } from "node:tls";
 import { checkKeys, InvalidArgumentError } from "./errors.js";
-import type { ClientOptions } from "./settings.js";
+import type { ClientOptions, Logger } from "./settings.js";
 
 const RELOAD_INTERVAL_MS = 100;
 const CA = "tls.caFile (LOCKSTEP_TLS_CA)";
@@ -24,7 +24,7 @@ export class Credentials {
   readonly #loadTls: () => SecureContext;
   #loadedAtMs = -Infinity;
 
-  constructor(options: ClientOptions, env: Env) {
+  constructor(options: ClientOptions, env: Env, logger: Logger) {
     const tls = options.tls ?? {};
     checkKeys(tls, ["caFile", "certFile", "keyFile"]);
     const caFile = tls.caFile ?? env.LOCKSTEP_TLS_CA;
@@ -32,8 +32,8 @@ export class Credentials {
     const keyFile = tls.keyFile ?? env.LOCKSTEP_TLS_KEY;
     if (Boolean(certFile) !== Boolean(keyFile)) throw new InvalidArgumentError(`set both ${CERT} and ${KEY}`);
     this.hasTlsFiles = Boolean(caFile || certFile);
-    this.#loadTls = tlsLoader({ caFile, certFile, keyFile });
-    this.#loadToken = tokenLoader(options, env);
+    this.#loadTls = reloader("the TLS files", tlsLoader({ caFile, certFile, keyFile }), logger);
+    this.#loadToken = reloader("the token file", tokenLoader(options, env), logger);
     this.secureContext = this.#loadTls();
     this.token = this.#loadToken();
   }
@@ -42,8 +42,8 @@ export class Credentials {
   refresh(): void {
     if (performance.now() - this.#loadedAtMs < RELOAD_INTERVAL_MS) return;
     this.#loadedAtMs = performance.now();
-    this.token = loadOrKeep(this.#loadToken, this.token);
-    this.secureContext = loadOrKeep(this.#loadTls, this.secureContext);
+    this.token = this.#loadToken();
+    this.secureContext = this.#loadTls();
   }
 
   /** Makes the next `refresh` read the files. */
@@ -52,13 +52,23 @@ export class Credentials {
   }
 }
 
-/** In a rotation, a file may be missing or incomplete for a moment, or the certificate may not match the key. */
-function loadOrKeep<T>(load: () => T, previous: T): T {
-  try {
-    return load();
-  } catch {
-    return previous;
-  }
+/**
+ * Calls `load`, which may throw. The result calls it again, but keeps the previous value after a failure. In a
+ * rotation, a file may be missing or incomplete for a moment, or the certificate may not match the key.
+ */
+function reloader<T>(what: string, load: () => T, logger: Logger): () => T {
+  let value = load();
+  let isBroken = false;
+  return () => {
+    try {
+      value = load();
+      isBroken = false;
+    } catch (error) {
+      if (!isBroken) logger.warn(`lockstep: cannot reload ${what}; using the previous contents: ${error}`);
+      isBroken = true;
+    }
+    return value;
+  };
 }
 
 function tokenLoader(options: ClientOptions, env: Env): () => string | undefined {
@@ -86,6 +96,10 @@ function tlsLoader({ caFile, certFile, keyFile }: NonNullable<ClientOptions["tls
     if (ca) checkCertificates(ca, CA);
     if (cert) checkCertificates(cert, CERT);
     try {
+      // OpenSSL accepts a key of another type than the certificate's, and then presents no certificate.
+      if (cert && key && !new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))) {
+        throw new Error("the key does not match the certificate");
+      }
       last = { contents, context: createSecureContext({ ca, cert, key }) };
     } catch (cause) {
       throw new InvalidArgumentError(`the TLS certificate or key is unusable: ${cause}`, { cause });

@@ -10,10 +10,15 @@ import { checkListener, type Listener } from "./listener.js";
 /** The settings of a client. An option takes precedence over its environment variable. */
 export interface ClientOptions {
   /**
-   * The proxies in order of preference, each as `host:port` or a URL. A string may list several, separated by
-   * commas. Default: `LOCKSTEP_PROXY`, or `127.0.0.1:7410`.
+   * The proxies, each as `host:port` or a URL. A string may list several, separated by commas. The client uses one
+   * until it fails. Default: `LOCKSTEP_PROXY`, or `127.0.0.1:7410`.
    */
   proxy?: string | readonly string[];
+  /**
+   * Tries the proxies in the given order, and a name's addresses in the resolver's, with IPv4 first. Otherwise the
+   * client shuffles both, so that a fleet spreads over them. Default: `LOCKSTEP_KEEP_PROXY_ORDER`, or `false`.
+   */
+  keepProxyOrder?: boolean;
   /** How long locks outlast a crash, an outage or a blocked event loop: 1,000 to 60,000 ms. Default: 10,000. */
   ttlMs?: number;
   /**
@@ -55,6 +60,7 @@ export interface Logger {
 
 export interface Settings {
   proxies: URL[];
+  keepProxyOrder: boolean;
   ttlMs: number;
   clientId: string;
   logger: Logger;
@@ -67,6 +73,7 @@ export interface Settings {
 
 const KEYS = [
   "proxy",
+  "keepProxyOrder",
   "ttlMs",
   "callTimeoutMs",
   "clientId",
@@ -89,13 +96,16 @@ export function resolveSettings(options: ClientOptions): Settings {
   } = options;
   const { clientId = `${hostname()}/${process.pid}`, proxy = env.LOCKSTEP_PROXY || "127.0.0.1:7410" } =
     options;
+  const keepProxyOrder =
+    options.keepProxyOrder ?? parseKeepProxyOrder(env.LOCKSTEP_KEEP_PROXY_ORDER || "false");
+  if (typeof keepProxyOrder !== "boolean") throw invalid("keepProxyOrder", "a boolean", keepProxyOrder);
   checkRange("ttlMs", ttlMs, 1_000, 60_000);
   checkRange("callTimeoutMs", callTimeoutMs, 1, 3_600_000);
   checkListener(listener);
   checkText("clientId", clientId, 128);
   if (typeof logger?.warn !== "function") throw invalid("logger", "an object with a warn method", logger);
 
-  const credentials = new Credentials(options, env);
+  const credentials = new Credentials(options, env, logger);
   const usesTls = options.tls !== undefined || credentials.hasTlsFiles;
   const addresses = String(proxy).split(",");
   const proxies = addresses.map((address) => parseProxy(address.trim(), usesTls));
@@ -106,7 +116,22 @@ export function resolveSettings(options: ClientOptions): Settings {
     );
   }
   const attemptTimeoutMs = Math.min(Math.max(Math.ceil(ttlMs / 6), 250), 1_000);
-  return { proxies, ttlMs, clientId, logger, listener, credentials, callTimeoutMs, attemptTimeoutMs };
+  return {
+    proxies,
+    keepProxyOrder,
+    ttlMs,
+    clientId,
+    logger,
+    listener,
+    credentials,
+    callTimeoutMs,
+    attemptTimeoutMs,
+  };
+}
+
+function parseKeepProxyOrder(text: string): boolean {
+  if (text !== "true" && text !== "false") throw invalid("LOCKSTEP_KEEP_PROXY_ORDER", "true or false", text);
+  return text === "true";
 }
 
 function parseProxy(address: string, usesTls: boolean): URL {

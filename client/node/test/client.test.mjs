@@ -264,7 +264,7 @@ test("calls, long polls and watches leave a frozen proxy, and log it", async (t)
     },
   ];
   const check = async (call) => {
-    const { client, name, warnings } = setUp(t, { proxy });
+    const { client, name, warnings } = setUp(t, { proxy, keepProxyOrder: true });
     await call(client, name);
     assert.match(warnings[0], new RegExp(`retrying .* ${proxy[0]}: no response`));
   };

@@ -118,7 +118,7 @@ test("the metrics example counts waits, holds, losses and retries", () => {
     }, { maxHoldMs: 3000 }).catch(() => {});`;
   const code = examples
     .get("metrics.mjs")
-    .replace("new Client({", `$& proxy: "127.0.0.48:1,${server.proxy}",`)
+    .replace("new Client({", `$& keepProxyOrder: true, proxy: "127.0.0.48:1,${server.proxy}",`)
     .replace("console.log(await", `${faults}\n$&`);
   write("faulty-metrics.mjs", code);
   const metrics = run("node", "faulty-metrics.mjs");

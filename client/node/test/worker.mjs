@@ -138,6 +138,11 @@ const commands = {
       return mode === "resumed-lease" ? client.resumeLease(name, lease.key) : lease;
     });
   },
+  async try(id, name) {
+    const lock = await client.tryAcquire(name);
+    await lock?.release();
+    emit(lock ? "free" : "busy", id);
+  },
   async discard(id, name) {
     const isAcquired = await client.tryAcquire(name).then(Boolean);
     if (!isAcquired) throw new Error(`${name} is busy`);

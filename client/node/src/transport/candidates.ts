@@ -47,7 +47,8 @@ export class Endpoint {
     try {
       const found = await dns.lookup(this.url.hostname, { all: true, hints: ADDRCONFIG });
       // IPv4 comes first, because a proxy on `localhost` or `0.0.0.0` refuses IPv6.
-      this.#setAddresses(found.sort((a, b) => a.family - b.family).map(({ address }) => address));
+      const sorted = arrange(found, this.#settings).sort((a, b) => a.family - b.family);
+      this.#setAddresses(sorted.map(({ address }) => address));
     } finally {
       this.#nextLookupAtMs = performance.now() + LOOKUP_INTERVAL_MS_MIN;
     }
@@ -71,7 +72,7 @@ export class Candidates {
   readonly #endpoints: Endpoint[];
 
   constructor(settings: Settings) {
-    this.#endpoints = settings.proxies.map((url) => new Endpoint(url, settings));
+    this.#endpoints = arrange(settings.proxies, settings).map((url) => new Endpoint(url, settings));
   }
 
   get current(): Endpoint {
@@ -93,6 +94,13 @@ export class Candidates {
   close(reason: Error): void {
     for (const peer of this.#endpoints.flatMap(({ peers }) => peers)) peer.shutDown(reason);
   }
+}
+
+/** Returns a copy in the order in which this client tries them. A random one spreads a fleet, also after a failure. */
+function arrange<T>(candidates: readonly T[], { keepProxyOrder }: Settings): T[] {
+  if (keepProxyOrder) return [...candidates];
+  const ranked = candidates.map((candidate) => ({ candidate, rank: Math.random() }));
+  return ranked.sort((a, b) => a.rank - b.rank).map(({ candidate }) => candidate);
 }
 
 function rotate<T>(list: T[]): void {
