@@ -146,6 +146,11 @@ public final class Worker {
                 acquires.put(id, spawn(id, () -> granted(id, client.lock(words[2]).withValue(words[3]).acquire())));
             }
             case "leading" -> emit("leading " + id + (client.lock(electionNames.get(id)).isLeader() ? " yes" : " no"));
+            case "try" -> spawn(id, () -> {
+                var hold = client.lock(words[2]).tryAcquire();
+                hold.ifPresent(Hold::close);
+                emit((hold.isPresent() ? "free " : "busy ") + id);
+            });
             case "discard" -> spawn(id, () -> {
                 client.lock(words[2]).acquire(Duration.ZERO);
                 System.gc();

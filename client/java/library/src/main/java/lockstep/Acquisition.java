@@ -78,8 +78,7 @@ final class Acquisition {
                 state = "is held by " + holders.get(0).text("client_id") + " as " + holders.get(0).text("principal")
                     + (others > 0 ? ", and by " + others + " more" : "");
             } else if (lock.flag("in_grace_period")) {
-                long seconds = (lock.number("grace_left_ms") + 999) / 1_000;
-                state = "is in a post-restore grace period (" + seconds + " s left)";
+                state = GraceCheck.describe(lock);
             }
         } catch (LockstepException error) {
             state += "; cannot read its holder (" + error.reason() + ")";
@@ -121,6 +120,9 @@ final class Acquisition {
             needsCancel = false;
             try {
                 T granted = attempt.run();
+                if (isBusy) {
+                    client.graceCheck.onBusy(request.name());
+                }
                 if (granted != null || isBusy) {
                     return granted;
                 }

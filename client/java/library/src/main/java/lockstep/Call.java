@@ -276,7 +276,7 @@ final class Call implements AutoCloseable {
 
     private boolean shouldRetry(Reply reply) {
         return switch (reply.status()) {
-            case 401 -> isPersistent || transport.mayBeRotating();
+            case 401 -> isPersistent || transport.mayTokenBeRotating();
             case 403 -> isPersistent;
             default -> reply.isRetryable();
         };
@@ -300,14 +300,18 @@ final class Call implements AutoCloseable {
         if (error instanceof SocketTimeoutException) {
             timeouts++;
         }
-        checkTls(proxy, Tls.diagnose(error), error);
+        String diagnosis = Tls.diagnose(error);
+        checkTls(proxy, diagnosis, error);
+        if (diagnosis != null) {
+            why += "; the proxy " + diagnosis;
+        }
         failOver(new UnavailableException(proxy.url + ": " + why, error), 0);
     }
 
     /** Fails once every proxy in a row has shown that the TLS settings are wrong. */
     private void checkTls(Proxy proxy, String diagnosis, IOException cause) {
         rejections = diagnosis == null ? 0 : rejections + 1;
-        if (rejections >= transport.proxies.size() && !isPersistent) {
+        if (rejections >= transport.proxies.size() && !isPersistent && !transport.mayTlsBeRotating(proxy)) {
             String detail = cause == null ? "" : " (" + cause.getMessage() + ")";
             throw new LockstepException("TLS", proxy.url + " " + diagnosis + detail, cause);
         }

@@ -9,6 +9,7 @@ import java.net.SocketTimeoutException;
 import java.nio.ByteBuffer;
 import java.nio.channels.SocketChannel;
 import java.time.Duration;
+import java.util.function.Supplier;
 import javax.net.ssl.SSLSocket;
 import javax.net.ssl.SSLSocketFactory;
 
@@ -34,7 +35,7 @@ final class Connection {
     boolean isRetired;
 
     /** Blocks until the connection is ready or closed. {@code tls} is null for plaintext. */
-    void open(String host, InetSocketAddress target, SSLSocketFactory tls) throws IOException {
+    void open(String host, InetSocketAddress target, Supplier<SSLSocketFactory> tls) throws IOException {
         address = target.getAddress();
         channel = SocketChannel.open();
         if (isClosed) {
@@ -44,7 +45,7 @@ final class Connection {
         socket = channel.socket();
         socket.setTcpNoDelay(true);
         if (tls != null) {
-            var secured = (SSLSocket) tls.createSocket(socket, host, target.getPort(), true);
+            var secured = (SSLSocket) tls.get().createSocket(socket, host, target.getPort(), true);
             Tls.handshake(secured, host);
             socket = secured;
         }

@@ -93,7 +93,8 @@ public final class LockRequest {
     }
 
     /**
-     * Takes the lock if it is free.
+     * Takes the lock if it is free. In the grace period after a restore, every lock appears taken, and the client logs
+     * a warning once per namespace and minute.
      *
      * @return the hold, or nothing if the lock is taken
      * @throws UnavailableException after the {@linkplain LockstepClient.Builder#callTimeout call timeout}

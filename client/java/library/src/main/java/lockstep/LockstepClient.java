@@ -9,6 +9,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collection;
+import java.util.Collections;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.HexFormat;
@@ -20,6 +21,7 @@ import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
 import java.util.zip.CRC32;
 import javax.net.ssl.SSLContext;
+import javax.net.ssl.SSLSocketFactory;
 
 /**
  * A client of a Lockstep cluster, through its proxies. Create one per process, and share it between threads. It
@@ -40,6 +42,7 @@ public final class LockstepClient implements AutoCloseable {
     final Duration ttl;
     final Duration callTimeout;
     final Events events;
+    final GraceCheck graceCheck;
     final OwnHolds ownHolds = new OwnHolds();
 
     // Guarded by this mutex.
@@ -53,6 +56,7 @@ public final class LockstepClient implements AutoCloseable {
     private LockstepClient(Builder settings, List<Proxy> proxies, Supplier<String> token) {
         this.events = new Events(settings.listener);
         this.transport = new Transport(proxies, token, settings.ttl, events);
+        this.graceCheck = new GraceCheck(transport);
         this.clientId = settings.clientId;
         this.ttl = settings.ttl;
         this.callTimeout = settings.callTimeout;
@@ -81,6 +85,7 @@ public final class LockstepClient implements AutoCloseable {
      * Starts a configuration with defaults from the given variables, instead of the process's environment.
      *
      * @param environment any of {@code LOCKSTEP_PROXY} (comma-separated; default {@code 127.0.0.1:7410}),
+     *     {@code LOCKSTEP_KEEP_PROXY_ORDER} ({@code true} or {@code false}),
      *     {@code LOCKSTEP_TLS_CA}, {@code LOCKSTEP_TLS_CERT}, {@code LOCKSTEP_TLS_KEY}, and {@code LOCKSTEP_TOKEN_FILE}
      *     or else {@code LOCKSTEP_AUTH_TOKEN}
      * @return the builder
@@ -405,13 +410,14 @@ public final class LockstepClient implements AutoCloseable {
         mutex.run(() -> workers.remove(worker));
     }
 
-    private static String namespaceOf(String name) {
+    static String namespaceOf(String name) {
         return name.split("/")[2];
     }
 
     /** The settings of a client. Each replaces the default from the environment. */
     public static final class Builder {
         private List<String> proxies;
+        private boolean keepsProxyOrder;
         private Path ca;
         private Path cert;
         private Path key;
@@ -426,6 +432,10 @@ public final class LockstepClient implements AutoCloseable {
         private Builder(Map<String, String> environment) {
             String addresses = environment.getOrDefault("LOCKSTEP_PROXY", "");
             proxies(addresses.isBlank() ? new String[] {"127.0.0.1:7410"} : addresses.split(",", -1));
+            String keepsOrder = environment.getOrDefault("LOCKSTEP_KEEP_PROXY_ORDER", "");
+            Arguments.require(keepsOrder.matches("|true|false"),
+                "LOCKSTEP_KEEP_PROXY_ORDER must be true or false, got " + keepsOrder);
+            keepsProxyOrder = keepsOrder.equals("true");
             ca = path(environment.get("LOCKSTEP_TLS_CA"));
             cert = path(environment.get("LOCKSTEP_TLS_CERT"));
             key = path(environment.get("LOCKSTEP_TLS_KEY"));
@@ -434,7 +444,7 @@ public final class LockstepClient implements AutoCloseable {
         }
 
         /**
-         * Sets the proxies. The client uses the first, and moves to the next when one fails or stops responding.
+         * Sets the proxies. The client uses a random one, and moves to another when it fails or stops responding.
          *
          * @param addresses at least one {@code host:port} or URL. An {@code https} URL enables TLS
          * @return this builder
@@ -446,7 +456,22 @@ public final class LockstepClient implements AutoCloseable {
         }
 
         /**
+         * Sets whether the client tries its proxies in the given order, and a name's addresses in the resolver's.
+         *
+         * @param keep true to start with a sidecar, for example. By default the client shuffles both, so that a fleet
+         *     spreads over them
+         * @return this builder
+         */
+        public Builder keepProxyOrder(boolean keep) {
+            keepsProxyOrder = keep;
+            return this;
+        }
+
+        /**
          * Enables TLS, and trusts these authorities instead of the JVM's.
+         *
+         * <p>Each new connection reads the TLS files again. While they are unusable, their previous contents apply.
+         * Once a call has succeeded, a rejected handshake is retried like an outage.
          *
          * @param file a PEM bundle, such as {@code ca.crt}
          * @return this builder
@@ -457,7 +482,7 @@ public final class LockstepClient implements AutoCloseable {
         }
 
         /**
-         * Enables TLS, and authenticates with a client certificate. The files are read once.
+         * Enables TLS, and authenticates with a client certificate. The files are read again as for {@link #tlsCa}.
          *
          * @param certFile the PEM certificate, followed by any intermediates
          * @param keyFile its unencrypted PKCS #8 key, as {@code lockstep cert} writes it
@@ -472,7 +497,7 @@ public final class LockstepClient implements AutoCloseable {
         /**
          * Enables TLS with the application's own context, which takes precedence over all TLS files.
          *
-         * @param context for example, one that uses a key store or reloads its certificate
+         * @param context for example, one that uses a key store. The client never reloads it
          * @return this builder
          */
         public Builder sslContext(SSLContext context) {
@@ -560,8 +585,12 @@ public final class LockstepClient implements AutoCloseable {
          *     in plaintext to another host
          */
         public LockstepClient build() {
-            SSLContext tls = tls();
-            List<Proxy> parsed = proxies.stream().map(address -> new Proxy(address, tls)).toList();
+            Supplier<SSLSocketFactory> tls = tls();
+            List<String> ordered = new ArrayList<>(proxies);
+            if (!keepsProxyOrder) {
+                Collections.shuffle(ordered);
+            }
+            List<Proxy> parsed = ordered.stream().map(address -> new Proxy(address, tls, keepsProxyOrder)).toList();
             Supplier<String> bearer = bearer();
             for (Proxy proxy : parsed) {
                 Arguments.require(bearer == null || proxy.isEncrypted() || proxy.isLoopback(),
@@ -570,12 +599,16 @@ public final class LockstepClient implements AutoCloseable {
             return new LockstepClient(this, parsed, bearer);
         }
 
-        private SSLContext tls() {
-            if (sslContext != null || ca == null && cert == null && key == null) {
-                return sslContext;
+        private Supplier<SSLSocketFactory> tls() {
+            if (sslContext != null) {
+                SSLSocketFactory sockets = sslContext.getSocketFactory();
+                return () -> sockets;
+            }
+            if (ca == null && cert == null && key == null) {
+                return null;
             }
             Arguments.require((cert == null) == (key == null), "set both LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY");
-            return Tls.context(ca, cert, key);
+            return new TlsFiles(ca, cert, key);
         }
 
         private Supplier<String> bearer() {

@@ -48,11 +48,12 @@ final class Pool {
 
     private final String host;
     private final int port;
-    private final SSLSocketFactory tls;
+    private final Supplier<SSLSocketFactory> tls;
     private volatile Deadline lastProgress = Deadline.now();
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
+    private final AddressOrder order;
     private final TreeSet<Waiter> waiters = new TreeSet<>(
         Comparator.comparing(Waiter::priority).thenComparingLong(Waiter::round).thenComparingLong(Waiter::arrival));
     /** The round of each name's last ordinary waiter. A name gets one connection per round. */
@@ -75,10 +76,11 @@ final class Pool {
     private boolean isClosed;
 
     /** {@code tls} is null for plaintext. */
-    Pool(String host, int port, SSLSocketFactory tls) {
+    Pool(String host, int port, Supplier<SSLSocketFactory> tls, AddressOrder order) {
         this.host = host;
         this.port = port;
         this.tls = tls;
+        this.order = order;
     }
 
     /** When a connection last became available. */
@@ -316,7 +318,7 @@ final class Pool {
         failed.retainAll(addresses);
         Comparator<InetAddress> bySlowDials = Comparator.comparingLong(
             address -> dialing.stream().filter(dial -> isSlow(dial) && address.equals(dial.address)).count());
-        return Collections.min(addresses, bySlowDials.thenComparingInt(failed::indexOf));
+        return Collections.min(order.arrange(addresses), bySlowDials.thenComparingInt(failed::indexOf));
     }
 
     private void onDialFailure(Connection dial, IOException error) {

@@ -7,7 +7,7 @@ import java.net.SocketTimeoutException;
 import java.net.URI;
 import java.time.Duration;
 import java.util.concurrent.atomic.AtomicBoolean;
-import javax.net.ssl.SSLContext;
+import java.util.function.Supplier;
 import javax.net.ssl.SSLSocketFactory;
 
 /** A configured proxy: its URL, its connections, and whether it still responds. */
@@ -20,6 +20,7 @@ final class Proxy {
     final URI url;
     final Pool pool;
     final Recovery recovery;
+    final boolean hasTlsFiles;
     private final String host;
     private final AtomicBoolean isProbing = new AtomicBoolean();
     /** The time of the latest reply, or the end of the latest probe. */
@@ -29,7 +30,7 @@ final class Proxy {
     private volatile Deadline lastReply;
 
     /** Parses {@code host:port} or a URL. Errors omit an invalid address, which may contain a secret. */
-    Proxy(String address, SSLContext tls) {
+    Proxy(String address, Supplier<SSLSocketFactory> tls, boolean keepsOrder) {
         boolean isTls = tls != null;
         String expected = "a proxy's address (LOCKSTEP_PROXY) must be host:port, http://host:port or https://host:port";
         Arguments.require(address.matches("[^@?#]*"),
@@ -46,13 +47,15 @@ final class Proxy {
         boolean hasPort = 0 < port && port <= 65_535 || isUrl && port == -1;
         Arguments.require(parsed.getHost() != null && hasPort && url.getScheme().matches("https?"), expected);
         Arguments.require(!isTls || isEncrypted(), "TLS is configured, so " + address + " must use https");
-        SSLSocketFactory sockets = null;
-        if (isEncrypted()) {
-            sockets = isTls ? tls.getSocketFactory() : (SSLSocketFactory) SSLSocketFactory.getDefault();
+        Supplier<SSLSocketFactory> sockets = tls;
+        if (isEncrypted() && !isTls) {
+            var standard = (SSLSocketFactory) SSLSocketFactory.getDefault();
+            sockets = () -> standard;
         }
+        hasTlsFiles = tls instanceof TlsFiles;
         int defaultPort = isEncrypted() ? 443 : 80;
         host = url.getRawAuthority().substring(0, parsed.getHost().length()).replaceAll("[\\[\\]]", "");
-        pool = new Pool(host, port == -1 ? defaultPort : port, sockets);
+        pool = new Pool(host, port == -1 ? defaultPort : port, sockets, new AddressOrder(keepsOrder));
         recovery = new Recovery(this);
     }
 

@@ -1,7 +1,5 @@
 package lockstep;
 
-import static java.nio.charset.StandardCharsets.ISO_8859_1;
-
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.net.Socket;
@@ -11,10 +9,13 @@ import java.security.KeyFactory;
 import java.security.KeyStore;
 import java.security.Principal;
 import java.security.PrivateKey;
+import java.security.PublicKey;
+import java.security.Signature;
 import java.security.cert.Certificate;
 import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
 import java.security.cert.X509Certificate;
+import java.security.interfaces.RSAKey;
 import java.security.spec.PKCS8EncodedKeySpec;
 import java.util.Arrays;
 import java.util.Base64;
@@ -31,6 +32,7 @@ import javax.net.ssl.SSLSocket;
 import javax.net.ssl.TrustManager;
 import javax.net.ssl.TrustManagerFactory;
 import javax.net.ssl.X509ExtendedKeyManager;
+import lockstep.TlsFiles.Pem;
 
 /** Builds a TLS context from PEM files, runs handshakes, and explains their failures. */
 final class Tls {
@@ -45,7 +47,7 @@ final class Tls {
     private Tls() {}
 
     /** A null {@code ca} means the JVM's trust store, and a null {@code cert} means no client certificate. */
-    static SSLContext context(Path ca, Path cert, Path key) {
+    static SSLContext context(Pem ca, Pem cert, Pem key) {
         try {
             SSLContext context = SSLContext.getInstance("TLS");
             context.init(cert == null ? null : identity(cert, key), ca == null ? null : trust(ca), null);
@@ -99,10 +101,10 @@ final class Tls {
         }
     }
 
-    private static TrustManager[] trust(Path ca) throws IOException, GeneralSecurityException {
+    private static TrustManager[] trust(Pem ca) throws IOException, GeneralSecurityException {
         KeyStore store = KeyStore.getInstance("PKCS12");
         store.load(null, null);
-        for (Certificate certificate : certificates("the CA bundle (LOCKSTEP_TLS_CA)", ca)) {
+        for (Certificate certificate : certificates(ca)) {
             store.setCertificateEntry("ca" + store.size(), certificate);
         }
         var factory = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
@@ -110,21 +112,39 @@ final class Tls {
         return factory.getTrustManagers();
     }
 
-    private static KeyManager[] identity(Path cert, Path key) throws GeneralSecurityException {
-        X509Certificate[] chain = certificates("the client certificate (LOCKSTEP_TLS_CERT)", cert);
-        Matcher pem = KEY.matcher(new String(Arguments.file("the client key (LOCKSTEP_TLS_KEY)", key), ISO_8859_1));
+    private static KeyManager[] identity(Pem cert, Pem key) throws GeneralSecurityException {
+        X509Certificate[] chain = certificates(cert);
+        Matcher pem = KEY.matcher(key.text());
         Arguments.require(pem.find(),
-            key + " has no unencrypted PKCS #8 key; convert it with `openssl pkcs8 -topk8 -nocrypt`");
+            key.path() + " has no unencrypted PKCS #8 key; convert it with `openssl pkcs8 -topk8 -nocrypt`");
         var encoded = new PKCS8EncodedKeySpec(Base64.getMimeDecoder().decode(pem.group(1)));
-        KeyFactory keys = KeyFactory.getInstance(chain[0].getPublicKey().getAlgorithm());
-        return new KeyManager[] {new Identity(chain, keys.generatePrivate(encoded))};
+        PublicKey publicKey = chain[0].getPublicKey();
+        PrivateKey privateKey = KeyFactory.getInstance(publicKey.getAlgorithm()).generatePrivate(encoded);
+        Arguments.require(isPair(privateKey, publicKey), key.path() + " is not the key of " + cert.path());
+        return new KeyManager[] {new Identity(chain, privateKey)};
+    }
+
+    /** The JDK cannot derive an elliptic-curve public key, so this verifies a signature instead. */
+    private static boolean isPair(PrivateKey privateKey, PublicKey publicKey) throws GeneralSecurityException {
+        if (privateKey instanceof RSAKey first && publicKey instanceof RSAKey second) {
+            return first.getModulus().equals(second.getModulus());
+        }
+        String algorithm = publicKey.getAlgorithm();
+        Signature signature = Signature.getInstance(algorithm.equals("EC") ? "SHA256withECDSA" : algorithm);
+        byte[] message = {0};
+        signature.initSign(privateKey);
+        signature.update(message);
+        byte[] signed = signature.sign();
+        signature.initVerify(publicKey);
+        signature.update(message);
+        return signature.verify(signed);
     }
 
     /** Finds the blocks itself, because the JDK silently skips one that does not start its line. */
-    private static X509Certificate[] certificates(String what, Path file) {
-        String[] blocks = new String(Arguments.file(what, file), ISO_8859_1).split(CERTIFICATE_START, -1);
-        Arguments.require(blocks.length > 1, file + " has no PEM certificate");
-        return Arrays.stream(blocks).skip(1).map(block -> certificate(block, file)).toArray(X509Certificate[]::new);
+    private static X509Certificate[] certificates(Pem pem) {
+        String[] blocks = pem.text().split(CERTIFICATE_START, -1);
+        Arguments.require(blocks.length > 1, pem.path() + " has no PEM certificate");
+        return Arrays.stream(blocks).skip(1).map(block -> certificate(block, pem.path())).toArray(X509Certificate[]::new);
     }
 
     private static X509Certificate certificate(String block, Path file) {

@@ -76,8 +76,13 @@ final class Transport {
     }
 
     /** Whether a rejected token is worth a retry: its file has worked before, and is read again for each request. */
-    boolean mayBeRotating() {
+    boolean mayTokenBeRotating() {
         return hasSucceeded && token instanceof TokenFile;
+    }
+
+    /** Whether a rejected handshake is worth a retry: the TLS files have worked before, and are read again for it. */
+    boolean mayTlsBeRotating(Proxy proxy) {
+        return hasSucceeded && proxy.hasTlsFiles;
     }
 
     UnavailableException unavailable() {

@@ -273,7 +273,8 @@ class ClientTest {
     @Test
     void longPollLeavesAFrozenProxy() throws Exception {
         try (var frozen = silentListener();
-             var patient = server.clientBuilder().proxies(address(frozen), server.proxy()).ttl(ofSeconds(3)).build()) {
+             var patient = server.clientBuilder().proxies(address(frozen), server.proxy()).keepProxyOrder(true)
+                 .ttl(ofSeconds(3)).build()) {
             assertTrue(patient.lock(name).acquireLease(ofMinutes(1), ofSeconds(5)).isHeld());
         }
     }
@@ -346,7 +347,8 @@ class ClientTest {
                 events.addIfAbsent(method.getName());
                 throw new NoClassDefFoundError("metrics");
             });
-        try (var observed = server.clientBuilder().proxies("127.0.0.1:1", server.proxy()).listener(listener).build()) {
+        try (var observed = server.clientBuilder().proxies("127.0.0.1:1", server.proxy()).keepProxyOrder(true)
+                 .listener(listener).build()) {
             observed.lock(name).acquire().close();
             Hold hold = observed.lock(name).tryAcquire().orElseThrow();
             server.revoke(name);

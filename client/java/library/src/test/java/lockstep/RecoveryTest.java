@@ -126,7 +126,8 @@ class RecoveryTest {
     }
 
     private LockstepClient connect(String address) {
-        return server.clientBuilder().proxies(address).callTimeout(ofSeconds(60)).listener(new Listener() {
+        var settings = server.clientBuilder().proxies(address).keepProxyOrder(true);
+        return settings.callTimeout(ofSeconds(60)).listener(new Listener() {
             @Override
             public void onRetry(String operation, LockstepException error) {
                 retryReasons.add(error.reason());

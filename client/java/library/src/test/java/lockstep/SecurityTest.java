@@ -17,7 +17,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
-import javax.net.ssl.SSLSocketFactory;
 import lockstep.testing.TestServer;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -185,7 +184,7 @@ class SecurityTest {
     @Test
     void certificateMustListTheHost() throws Exception {
         var target = new InetSocketAddress("127.0.0.17", Integer.parseInt(proxy.split(":")[1]));
-        SSLSocketFactory tls = Tls.context(directory.resolve("certs/ca.crt"), null, null).getSocketFactory();
+        var tls = new TlsFiles(directory.resolve("certs/ca.crt"), null, null);
         var connection = new Connection();
         var error = assertThrows(IOException.class, () -> connection.open("other.example.com", target, tls));
         connection.close();

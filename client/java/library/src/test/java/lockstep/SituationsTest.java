@@ -188,7 +188,8 @@ class SituationsTest {
     @Test
     void shortTimeoutsLeaveAProxyWhoseHandshakeHangs() throws Exception {
         try (var frozen = relay();
-             var hasty = server.clientBuilder().proxies("https://" + frozen.address(), server.proxy()).build()) {
+             var hasty = server.clientBuilder().proxies("https://" + frozen.address(), server.proxy())
+                 .keepProxyOrder(true).build()) {
             frozen.isFrozen = true;
             hasty.get(name);
             hasty.transport.preferred = 0;

@@ -15,6 +15,8 @@ import net.javacrumbs.shedlock.support.LockException;
 /**
  * Takes a lease for each run of a job. {@code lockAtMostFor} is the lease's TTL, rounded up to 1 s, and
  * {@code lockAtLeastFor} is its min-hold. The cluster measures both from the grant.
+ *
+ * <p>During an outage, an extension retries until the lease's local deadline, an unlock or an interrupt.
  */
 public final class LockstepLockProvider implements ExtensibleLockProvider {
     private final LockstepClient client;
@@ -24,7 +26,7 @@ public final class LockstepLockProvider implements ExtensibleLockProvider {
      * Creates a provider, without connecting.
      *
      * @param client a client that stays open while jobs run. The provider does not close it
-     * @param prefix the path of the locks, such as {@code /ls/shop/jobs}. A job's name is
+     * @param prefix the path of the locks, such as {@code /ls/shop-jobs}. A job's name is
      *     {@linkplain LockstepClient#escapeSegment escaped} into one segment below it
      * @throws IllegalArgumentException if the prefix is not a namespace or a path below one
      */

@@ -12,6 +12,7 @@ import java.util.concurrent.TimeUnit;
 import lockstep.Lease;
 import lockstep.LockLostException;
 import lockstep.LockstepException;
+import lockstep.UnavailableException;
 import net.javacrumbs.shedlock.core.LockConfiguration;
 import net.javacrumbs.shedlock.core.SimpleLock;
 import net.javacrumbs.shedlock.support.LockException;
@@ -29,6 +30,7 @@ final class Run {
     private final Map<String, Run> runs = RUNS.get();
     /** A min-hold is fixed at the grant, so an extension's {@code lockAtLeastFor} postpones the release instead. */
     private volatile long earliestReleaseNanos = System.nanoTime();
+    private volatile boolean isFinished;
 
     private Run(String name, Lease lease) {
         this.name = name;
@@ -76,14 +78,17 @@ final class Run {
         return lease;
     }
 
-    /** Returns false if the lease has ended. */
+    /** Returns false if the lease has ended, or the job was unlocked. */
     private boolean renew(LockConfiguration configuration) {
         try {
-            lease.renew(ttl(configuration));
+            renewThroughOutage(ttl(configuration));
         } catch (LockLostException lost) {
             return false;
         } catch (LockstepException | IllegalArgumentException | InterruptedException error) {
             throw failure("extend", configuration, error);
+        }
+        if (isFinished) {
+            return false;
         }
         long requestedNanos = System.nanoTime() + configuration.getLockAtLeastFor().toNanos();
         if (requestedNanos - earliestReleaseNanos > 0) {
@@ -92,7 +97,24 @@ final class Run {
         return true;
     }
 
+    /**
+     * Retries until an unlock or an interrupt, or until the lease is lost at its local deadline. After one failed
+     * extension, {@code KeepAliveLockProvider} would attempt no more, and the lease would expire under the running job.
+     */
+    private void renewThroughOutage(Duration ttl) throws InterruptedException {
+        while (!isFinished) {
+            try {
+                lease.renew(ttl);
+                return;
+            } catch (UnavailableException outage) {
+                LOG.log(Level.WARNING, "cannot extend the job \"" + name + "\" yet; retrying for up to "
+                    + lease.remaining().toSeconds() + " s: " + outage.getMessage());
+            }
+        }
+    }
+
     private void finish() {
+        isFinished = true;
         runs.remove(name, this);
         long delayNanos = earliestReleaseNanos - System.nanoTime();
         if (delayNanos <= 0) {

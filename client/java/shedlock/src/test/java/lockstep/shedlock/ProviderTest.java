@@ -86,7 +86,7 @@ class ProviderTest {
         Hold hold = LockstepLockProvider.hold("a/b c");
         assertThat(hold.name()).isEqualTo("/ls/shop/jobs/a%2Fb%20c");
         long fence = hold.fence();
-        SimpleLock extended = CompletableFuture.supplyAsync(() -> lock.extend(ofHours(1), ZERO)).get().orElseThrow();
+        SimpleLock extended = CompletableFuture.supplyAsync(() -> lock.extend(ofSeconds(300), ZERO)).get().orElseThrow();
         assertThat(LockstepLockProvider.hold("a/b c").fence()).isEqualTo(fence);
         assertThat(hold.remaining()).isGreaterThan(MINUTE);
         CompletableFuture.runAsync(extended::unlock).get();

@@ -38,7 +38,7 @@ class PublishedTest extends AbstractExtensibleLockProviderIntegrationTest {
 
     @Override
     protected ExtensibleLockProvider getLockProvider() {
-        return new LockstepLockProvider(client, "/ls/shop/jobs");
+        return new LockstepLockProvider(client, "/ls/shop-jobs");
     }
 
     @Override
@@ -74,7 +74,7 @@ class PublishedTest extends AbstractExtensibleLockProviderIntegrationTest {
 
     private static long holderCount(String name) {
         try {
-            return client.get("/ls/shop/jobs/" + name).holderCount();
+            return client.get("/ls/shop-jobs/" + name).holderCount();
         } catch (InterruptedException error) {
             throw new AssertionError(error);
         }

@@ -10,13 +10,30 @@ import lockstep.support.Replicas.Line;
 import lockstep.support.Replicas;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
+import org.springframework.boot.SpringApplication;
 
 class ReplicasTest {
+    /** An application with only the README's provider. */
+    public static class Startup {
+        public static void main(String[] args) throws Exception {
+            new SpringApplication(Class.forName("Scheduling")).run();
+            System.out.println("ready");
+            Thread.sleep(5_000);
+        }
+    }
+
+    @Test
+    void startupRevealsBadCredentialsButOutlastsAnOutage(@TempDir Path directory) throws Exception {
+        try (var cluster = new Cluster(directory); var replicas = new Replicas(cluster, directory)) {
+            replicas.checkStartup(Startup.class);
+        }
+    }
+
     @Test
     void jobRunsOncePerPeriodAndResumesWhenAKilledHoldersLeaseEnds(@TempDir Path directory) throws Exception {
         try (var cluster = new Cluster(directory); var replicas = new Replicas(cluster, directory)) {
             replicas.start(Replica.class, 3);
-            // Each replica connects at its first tick, which may therefore be late.
+            // A replica's first tick loads classes, and may therefore be late.
             Thread.sleep(6_000);
             Files.createFile(directory.resolve("start"));
             replicas.await("run ", 3);

@@ -10,17 +10,19 @@ import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.regex.Pattern;
 import lockstep.LockstepClient;
 
-/** One node with TLS and a policy. Its clients may use only the namespace {@code shop}, with leases of up to 1 h. */
+/** One node with TLS, whose clients are the tenant {@code shop} of the policy in docs/ops/security.md. */
 public final class Cluster implements AutoCloseable {
     /** Outgoing connections do not use this address, so a free port on it stays free. */
     private static final String HOST = "127.0.0.18";
+    private static final Pattern POLICY = Pattern.compile("(?s)policy.toml <<EOF\n(.*?)\\[principals.\"token:billing\"]");
 
     private final Path directory;
     private final String endpoint;
     private final String proxy;
-    private final Process node;
+    private Process node;
 
     public Cluster(Path directory) throws IOException, InterruptedException {
         this.directory = directory;
@@ -44,14 +46,11 @@ public final class Cluster implements AutoCloseable {
             cluster.segment_mib = 4
             proxy.listen = "%s"
             """.formatted(endpoint, peer, proxy));
-        Files.writeString(directory.resolve("policy.toml"), """
-            [principals."cert:shop"]
-            [namespaces.shop]
-            lock = ["cert:shop"]
-            max_lease = "1h"
-            """);
-        node = command("serve --config node.toml").redirectOutput(directory.resolve("log").toFile()).start();
-        Runtime.getRuntime().addShutdownHook(new Thread(node::destroyForcibly));
+        String guide = Files.readString(Path.of("../../../docs/ops/security.md"));
+        String policy = POLICY.matcher(guide).results().findFirst().orElseThrow().group(1);
+        // ShedLock's fuzz test tries a lock as fast as it can.
+        Files.writeString(directory.resolve("policy.toml"), policy.replaceAll("max_writes_per_second.*", ""));
+        start();
         administer("init --ignore-peers");
         administer("policy apply policy.toml");
     }
@@ -75,9 +74,28 @@ public final class Cluster implements AutoCloseable {
             + " --tls-ca certs/ca.crt --tls-cert certs/ops.crt --tls-key certs/ops.key");
     }
 
+    /** Restores the cluster from a new backup, with the safe grace period. */
+    public void restore() throws IOException, InterruptedException {
+        administer("snapshot save backup");
+        kill();
+        Files.move(directory.resolve("data"), directory.resolve("old-data"));
+        run("restore backup --config node.toml --epoch 1 --grace safe");
+        start();
+        administer("policy apply policy.toml");
+    }
+
+    public void start() throws IOException {
+        node = command("serve --config node.toml").redirectOutput(directory.resolve("log").toFile()).start();
+        Runtime.getRuntime().addShutdownHook(new Thread(node::destroyForcibly));
+    }
+
+    public void kill() {
+        node.destroyForcibly().onExit().join();
+    }
+
     @Override
     public void close() {
-        node.destroyForcibly().onExit().join();
+        kill();
     }
 
     private static ServerSocket listen() throws IOException {

@@ -47,18 +47,40 @@ public final class Replicas implements AutoCloseable {
 
     /** Starts the replicas, and waits until each has printed {@code ready}. */
     public void start(Class<?> main, int count) throws IOException, InterruptedException {
+        int total = lines("ready").size() + count;
+        for (int index = 0; index < count; index++) {
+            launch(main);
+        }
+        await("ready", total);
+    }
+
+    /** Starts one replica, without waiting. */
+    public Process launch(Class<?> main) throws IOException {
         String java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
         String classPath = directory + File.pathSeparator + CLASS_PATH;
         var builder = new ProcessBuilder(java, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", classPath, main.getName());
         builder.directory(directory.toFile()).redirectErrorStream(true);
         builder.environment().keySet().removeIf(name -> name.startsWith("LOCKSTEP_"));
         builder.environment().putAll(cluster.environment());
-        for (int index = 0; index < count; index++) {
-            Process process = builder.start();
-            processes.add(process);
-            new Thread(() -> process.inputReader().lines().forEach(text -> output.add(new Line(process.toHandle(), text)))).start();
+        Process process = builder.start();
+        processes.add(process);
+        new Thread(() -> process.inputReader().lines().forEach(text -> output.add(new Line(process.toHandle(), text)))).start();
+        return process;
+    }
+
+    /** Checks that an application starts during an outage, but not with credentials that the cluster refuses. */
+    public void checkStartup(Class<?> main) throws IOException, InterruptedException {
+        Files.writeString(directory.resolve("locked-out.toml"), "[principals.'cert:other']");
+        cluster.administer("policy apply locked-out.toml");
+        Process refused = launch(main);
+        if (!refused.waitFor(60, TimeUnit.SECONDS) || refused.exitValue() == 0) {
+            throw new AssertionError("the application has started with refused credentials:\n" + this);
         }
-        await("ready", processes.size());
+        cluster.kill();
+        start(main, 1);
+        if (!toString().contains("not in the policy") || !toString().contains("Lockstep is unavailable")) {
+            throw new AssertionError("the causes were not logged:\n" + this);
+        }
     }
 
     /** The lines so far that start with a prefix. */

@@ -1,0 +1,69 @@
+package lockstep;
+
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+
+import java.lang.System.Logger.Level;
+import java.nio.file.Path;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLSocketFactory;
+
+/**
+ * TLS files that are read for each new connection, so that they can rotate. Unusable ones keep the previous context.
+ *
+ * <p>Each change gets a new context, whose session cache is empty. A resumed session would skip the verification of the
+ * server, and keep the old client certificate.
+ */
+final class TlsFiles implements Supplier<SSLSocketFactory> {
+    /** A file and its text. */
+    record Pem(Path path, String text) {}
+
+    private record Contents(Pem ca, Pem cert, Pem key) {}
+
+    private final Path ca;
+    private final Path cert;
+    private final Path key;
+
+    // Guarded by this mutex.
+    private final Mutex mutex = new Mutex();
+    private Contents loaded;
+    private SSLSocketFactory sockets;
+    private boolean isBroken;
+
+    /** A null {@code ca} means the JVM's trust store, and a null {@code cert} means no client certificate. */
+    TlsFiles(Path ca, Path cert, Path key) {
+        this.ca = ca;
+        this.cert = cert;
+        this.key = key;
+        mutex.run(this::load);
+    }
+
+    @Override
+    public SSLSocketFactory get() {
+        return mutex.get(() -> {
+            try {
+                load();
+                isBroken = false;
+            } catch (IllegalArgumentException error) {
+                Background.LOG.log(isBroken ? Level.DEBUG : Level.WARNING,
+                    "cannot reload the TLS files; using the previous ones: " + error.getMessage());
+                isBroken = true;
+            }
+            return sockets;
+        });
+    }
+
+    private void load() {
+        var contents = new Contents(
+            read("the CA bundle (LOCKSTEP_TLS_CA)", ca),
+            read("the client certificate (LOCKSTEP_TLS_CERT)", cert),
+            read("the client key (LOCKSTEP_TLS_KEY)", key));
+        if (!contents.equals(loaded)) {
+            sockets = Tls.context(contents.ca(), contents.cert(), contents.key()).getSocketFactory();
+            loaded = contents;
+        }
+    }
+
+    private static Pem read(String what, Path path) {
+        return path == null ? null : new Pem(path, new String(Arguments.file(what, path), ISO_8859_1));
+    }
+}
