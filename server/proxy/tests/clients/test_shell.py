@@ -25,6 +25,8 @@ def run(deployment, name):
     def start(work, *options, ttl=5, after_name=(), **variables):
         defaults = {
             "PROXY": deployment.balancer,
+            # Several tests put a dead address first.
+            "KEEP_PROXY_ORDER": "true",
             "TLS_CA": deployment.ca,
             "TOKEN_FILE": deployment.token_file,
         }
@@ -298,3 +300,15 @@ def test_command_does_not_run_without_the_lock(run):
         (run(WORK, "--owner", "x" * 200), 2, ""),
     ]:
         assert finish(process, code, message) == ""
+
+
+def test_jobs_spread_over_their_proxies(deployment, run):
+    def has_tried_dead_proxy():
+        process = run("true", PROXY=f"127.0.0.1:1,{deployment.balancer}", KEEP_PROXY_ORDER="")
+        errors = process.communicate(timeout=30)[1]
+        assert process.returncode == 0, errors
+        return "127.0.0.1:1:" in errors
+
+    first = has_tried_dead_proxy()
+    assert any(has_tried_dead_proxy() != first for _ in range(30))
+    finish(run("true", KEEP_PROXY_ORDER="yes"), 2, "true or false")
