@@ -196,8 +196,8 @@ impl<T> Link<T> {
             }
             Err(error) => Err(error.to_string()),
         };
-        Some(result.unwrap_or_else(|violation| {
-            self.fail_over(&violation, now);
+        Some(result.unwrap_or_else(|reason| {
+            self.fail_over(&reason, now);
             Incoming::Handled
         }))
     }
@@ -456,7 +456,7 @@ impl<T> Link<T> {
         self.dialer.member.as_ref().and_then(|it| it.stream.as_ref()).is_some_and(|it| it.number == number)
     }
 
-    /// Returns a protocol violation as an error.
+    /// Returns an error if the connection must be replaced, as after a protocol violation.
     fn on_frame<'f>(&mut self, frame: &Frame<'f>, now: Time) -> Result<Incoming<'f>, String> {
         let Header { kind, cell, correlation } = frame.header;
         if kind == kind::HELLO | kind::REPLY {
@@ -493,6 +493,10 @@ impl<T> Link<T> {
         }
         self.unanswered -= usize::from(!pending.is_answered);
         pending.is_answered = true;
+        // The owner resends its requests on the next connection, which presents the new token.
+        if reply.status() == Status::Denied && self.connection_with_current_token().is_none() {
+            return Err("the previous token was denied".to_owned());
+        }
         Ok(Incoming::Reply(correlation, reply))
     }
 

@@ -44,6 +44,8 @@ const COMMANDS_MAX: usize = 256;
 const LINGER: Duration = exit::STALL_TIMEOUT;
 /// How long the connection of a discovery waits for a first call to its cell.
 const SPARE_MS: u64 = 1_000;
+/// How often a connected driver reads its token file.
+const TOKEN_RELOAD_MS: u64 = 1_000;
 
 /// Spawns one driver per configuration. Each runs until its handles are dropped.
 pub(crate) fn start(
@@ -81,6 +83,7 @@ struct PendingAcquire {
 struct Driver {
     host: Arc<dyn Host>,
     credentials: Credentials,
+    token_reloaded_at: Time,
     reporter: Option<Reporter>,
     core: ClientCore,
     cell: lockstep_wire::CellId,
@@ -115,6 +118,7 @@ impl Driver {
             cell: config.cell,
             host: Arc::clone(&inner.host),
             credentials,
+            token_reloaded_at: inner.host.now(),
             reporter: inner.reporter.clone(),
             core: ClientCore::new(config, inner.host.now()),
             inbox,
@@ -151,7 +155,8 @@ impl Driver {
             // reply.
             let now = self.host.now();
             let spare_deadline = self.spare.as_ref().map_or(Time::NEVER, |spare| spare.expires_at);
-            let deadline = self.core.deadline().unwrap_or(Time::NEVER).min(spare_deadline);
+            let deadline =
+                self.core.deadline().unwrap_or(Time::NEVER).min(spare_deadline).min(self.next_token_reload());
             if deadline < sleeps_until || sleeps_until <= now {
                 let length =
                     self.host.until(deadline).min(if deadline == Time::NEVER { IDLE_MAX } else { SLEEP_MAX });
@@ -190,7 +195,22 @@ impl Driver {
         self.sockets.catch_up(&mut self.buffer, handle).await;
         let now = self.host.now();
         self.spare.take_if(|spare| spare.expires_at <= now);
+        if self.next_token_reload() <= now {
+            self.token_reloaded_at = now;
+            self.credentials.reload_token();
+        }
         self.core.on_tick(now);
+    }
+
+    /// A connection keeps the token that it started with. The core must already know the new one when the
+    /// old one is denied, or it reports the denial instead of reconnecting.
+    fn next_token_reload(&self) -> Time {
+        let has_file = self.credentials.token.as_ref().is_some_and(|token| token.file.is_some());
+        if has_file && !self.sockets.is_empty() {
+            self.token_reloaded_at.plus_ms(TOKEN_RELOAD_MS)
+        } else {
+            Time::NEVER
+        }
     }
 
     fn take_connection(&mut self, now: Time) -> Option<Spare> {

@@ -4,9 +4,11 @@ use lockstep_wire::Status;
 use lockstep_wire::frame::{Assembler, Header};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, LEASE_MS_MAX};
+use lockstep_wire::policy::BearerToken;
 use lockstep_wire::request::{Mode, kind};
 
 use super::*;
+use crate::SharedToken;
 use crate::testing::faulty::{CELL, Faults};
 
 const TOKEN: FencingToken = FencingToken(7);
@@ -20,8 +22,12 @@ struct Script {
 
 impl Script {
     fn start(operation: LeaseOperation) -> Script {
-        let mut leases =
-            Leases::new(&ClientConfig::new(CELL, vec!["a:1".to_owned()], "test", 0), &KnownCell::default());
+        Script::start_with_token(operation, None)
+    }
+
+    fn start_with_token(operation: LeaseOperation, token: Option<SharedToken>) -> Script {
+        let config = ClientConfig { token, ..ClientConfig::new(CELL, vec!["a:1".to_owned()], "test", 0) };
+        let mut leases = Leases::new(&config, &KnownCell::default());
         leases.start(
             CallId(1),
             LeaseCall { name: "/ls/a/b".to_owned(), key: vec![1; 16], operation },
@@ -177,4 +183,18 @@ fn quota_ends_a_new_acquire_but_not_a_renewal() {
     assert_eq!(script.reply(&over_quota), None);
     assert!(script.sent.iter().all(|(connection, _)| *connection == script.sent[0].0));
     assert_eq!(script.leases.refusals(), script.sent.len() as u64);
+}
+
+#[test]
+fn denial_is_final_only_for_the_current_token() {
+    let token = SharedToken::from(BearerToken::from_random([1; 32]));
+    let mut script = Script::start_with_token(LeaseOperation::Renew { ttl_ms: 60_000 }, Some(token.clone()));
+    let denied = Reply::Rejected(Rejection::new(Status::Denied, ""));
+    token.replace(BearerToken::from_random([2; 32]));
+    assert_eq!(script.reply(&denied), None);
+    if script.sent.len() == 1 {
+        script.await_retry();
+    }
+    assert_ne!(script.sent[0].0, script.sent[1].0);
+    assert!(matches!(script.reply(&denied), Some(Outcome::Failed(_))));
 }

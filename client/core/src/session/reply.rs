@@ -277,7 +277,7 @@ impl ClientCore {
     fn on_batch_rejected(&mut self, rejection: &Rejection<'_>, keys: &[SessionKey]) {
         match rejection.status {
             // Keep the connection: it can still release, and a new one would be refused.
-            Status::Denied if self.link.connection_with_current_token().is_some() => {
+            Status::Denied => {
                 self.was_denied = true;
                 self.link.record_error(&describe_rejection(rejection.status, rejection.detail));
                 self.retry_keep_alives(keys, DENIED_RETRY_MS);

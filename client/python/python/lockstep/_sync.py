@@ -154,6 +154,9 @@ class Lock(BaseLock):
     def try_acquire(self) -> "Hold | None":
         """Acquire the lock without waiting, or return `None` if it is taken.
 
+        In the grace period after a restore, it also returns `None`, and logs the time left once per namespace
+        and minute.
+
         During an outage, this fails after the lock's `timeout` or the client's `call_timeout`. It raises
         `UnavailableError`, or `OutcomeUnknownError` if the request may have executed. The client then cancels
         the request in the background. In both cases, the caller does not hold the lock and can try again.

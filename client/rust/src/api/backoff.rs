@@ -5,7 +5,7 @@ use std::time::Duration;
 use lockstep_client_core::Time;
 use lockstep_wire::Status;
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::runtime::host::Host;
 use crate::runtime::random::random_seed;
 
@@ -26,11 +26,16 @@ pub(crate) struct Retries {
     backoff: Duration,
     /// The cell's explanation, if a quota or a full cell refused the latest attempt.
     refusal: Option<String>,
+    /// An attempt before the latest may have been granted.
+    is_in_doubt: bool,
 }
 
 impl Retries {
     /// Returns the delay before the next attempt, or `None` if too little of the wait is `left`.
     pub(crate) fn next_delay(&mut self, error: &Error, left: Duration) -> Option<Duration> {
+        if matches!(error.kind(), ErrorKind::Lost | ErrorKind::OutcomeUnknown) {
+            self.mark_in_doubt();
+        }
         self.backoff = (self.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
         let Error::Rejected { status: Status::QuotaExceeded, detail, .. } = error else {
             self.refusal = None;
@@ -42,6 +47,31 @@ impl Retries {
         let jitter_percent = random_seed().map_or(0, |seed| (seed % 50) as u32);
         let delay = self.backoff + self.backoff * jitter_percent / 100;
         (!left.is_zero()).then_some(delay.min(left))
+    }
+
+    /// Records an attempt that may have been granted, although the caller did not get the lock.
+    pub(crate) fn mark_in_doubt(&mut self) {
+        self.is_in_doubt = true;
+    }
+
+    /// Returns the error of the whole acquire, given that of its last attempt. "Not executed" must cover all
+    /// attempts, because an earlier grant can have left a lock-delay or min-hold.
+    pub(crate) fn conclude(&self, name: &str, error: Error) -> Error {
+        if !self.is_in_doubt {
+            return error;
+        }
+        let last_error = match error {
+            Error::Unavailable { last_error, .. } => last_error,
+            Error::Rejected { status: Status::QuotaExceeded, detail, .. } => detail,
+            Error::NoSpace { .. } => "the cluster's disks are full".to_owned(),
+            Error::Backlog { .. } => "too many pending calls in this client".to_owned(),
+            other => return other,
+        };
+        Error::OutcomeUnknown {
+            operation: format!("acquiring {name}"),
+            last_error,
+            advice: "an earlier attempt may have been granted, but you do not hold the lock; safe to retry",
+        }
     }
 
     /// Returns when to abandon an attempt. After a refusal, the last attempt starts at the end of the wait.

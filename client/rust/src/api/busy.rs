@@ -1,12 +1,16 @@
 //! Explains why a lock is not granted.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
+
+use lockstep_client_core::{LockInfo, Time};
+use lockstep_wire::policy::namespace_of;
 
 use crate::api::client::Client;
 use crate::api::shutdown::unless;
-use crate::error::Error;
+use crate::error::{Error, format_left};
 
 /// How long a failed acquire waits for the read that names the holder.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -14,6 +18,26 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) const OVERRUN_MS: u64 = 250;
 /// A wait that one of the client's own holds has blocked for this long may be a deadlock.
 const OWN_HOLD_WARNING_DELAY: Duration = Duration::from_secs(10);
+/// How often failed tries check a namespace for a post-restore grace period.
+const GRACE_CHECK_INTERVAL_MS: u64 = 60_000;
+
+/// The namespaces that were checked for a grace period in the current interval.
+#[derive(Debug, Default)]
+pub(crate) struct GraceChecks {
+    namespaces: BTreeSet<String>,
+    interval_end: Time,
+}
+
+impl GraceChecks {
+    /// Returns `true` once per interval for the namespace of the lock `name`.
+    fn take_turn(&mut self, name: &str, now: Time) -> bool {
+        if now >= self.interval_end {
+            self.interval_end = now.plus_ms(GRACE_CHECK_INTERVAL_MS);
+            self.namespaces.clear();
+        }
+        self.namespaces.insert(namespace_of(name).to_owned())
+    }
+}
 
 /// Returns how long an acquire may take to name the holder.
 pub(crate) fn read_timeout(has_time_limit: bool) -> Duration {
@@ -23,15 +47,37 @@ pub(crate) fn read_timeout(has_time_limit: bool) -> Duration {
 impl Client {
     /// Adds the lock's state to an error that says it is taken. Returns any other error unchanged.
     pub(crate) async fn explain_busy(&self, mut error: Error, timeout: Duration) -> Error {
-        if let Error::Busy { name, state } | Error::TimedOut { name, state, .. } = &mut error {
-            // Boxed, so that an acquire's future does not grow with this rare path.
-            let read = Box::pin(unless(self.host().sleep(timeout), self.get(name))).await;
-            if let Some(Ok(mut lock)) = read {
-                lock.is_held_by_caller = self.own_holds().find(name, None).is_some();
-                *state = Some(Box::new(lock));
-            }
+        if let Error::Busy { name, state } | Error::TimedOut { name, state, .. } = &mut error
+            && let Some(mut lock) = self.read_within(name, timeout).await
+        {
+            lock.is_held_by_caller = self.own_holds().find(name, None).is_some();
+            *state = Some(Box::new(lock));
         }
         error
+    }
+
+    /// Explains a try that failed after a restore, whose caller would assume that another process does the
+    /// work. The try waits for this, because Python delivers log messages only during its calls.
+    pub(crate) async fn warn_of_grace_period(&self, error: &Error, has_time_limit: bool) {
+        let (Error::Busy { name, .. } | Error::TimedOut { name, .. }) = error else { return };
+        let now = self.host().now();
+        if !self.grace_checks().lock().unwrap_or_else(PoisonError::into_inner).take_turn(name, now) {
+            return;
+        }
+        if let Some(lock) = self.read_within(name, read_timeout(has_time_limit)).await
+            && lock.grace_left_ms > 0
+        {
+            tracing::warn!(
+                "{name} is in a post-restore grace period ({}); no client gets a lock in its namespace \
+                 until that ends",
+                format_left(lock.grace_left_ms)
+            );
+        }
+    }
+
+    async fn read_within(&self, name: &str, timeout: Duration) -> Option<LockInfo> {
+        // Boxed, so that an acquire's future does not grow with this rare path.
+        Box::pin(unless(self.host().sleep(timeout), self.get(name))).await?.ok()
     }
 
     /// Awaits `acquire`, and warns if a hold that this client has now still blocks it after 10 s. A hold that
@@ -47,5 +93,21 @@ impl Client {
             }
         }
         acquire.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn namespace_is_checked_once_per_interval() {
+        let mut checks = GraceChecks::default();
+        let start = Time(1);
+        assert!(checks.take_turn("/ls/shop/a", start));
+        assert!(checks.take_turn("/ls/billing/a", start));
+        assert!(!checks.take_turn("/ls/shop/b", start.plus_ms(GRACE_CHECK_INTERVAL_MS - 1)));
+        assert!(checks.take_turn("/ls/shop/b", start.plus_ms(GRACE_CHECK_INTERVAL_MS)));
+        assert_eq!(checks.namespaces.len(), 1);
     }
 }

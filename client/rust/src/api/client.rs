@@ -12,6 +12,7 @@ use lockstep_wire::{CellId, ClusterId, Name, NamespaceHash, Nonce, routing_name}
 use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::api::backoff::{BACKOFF_MAX, Redirects};
+use crate::api::busy::GraceChecks;
 use crate::api::claim::Owners;
 use crate::api::config::{Config, call_timeout_ms, is_endpoint, ttl_ms};
 use crate::api::discovery::Finder;
@@ -53,6 +54,7 @@ struct Shared {
     owners: Owners,
     own_holds: OwnHolds,
     sets: HoldSets,
+    grace_checks: std::sync::Mutex<GraceChecks>,
     config: Config,
     reporter: Option<Reporter>,
     /// Indexed by cell id. Unset until the cluster is discovered.
@@ -139,6 +141,7 @@ impl Client {
             owners,
             own_holds: OwnHolds::default(),
             sets: HoldSets::default(),
+            grace_checks: Default::default(),
             config,
             reporter,
             cells,
@@ -265,6 +268,10 @@ impl Client {
 
     pub(crate) fn own_holds(&self) -> &OwnHolds {
         &self.0.own_holds
+    }
+
+    pub(crate) fn grace_checks(&self) -> &std::sync::Mutex<GraceChecks> {
+        &self.0.grace_checks
     }
 
     pub(crate) fn sets(&self) -> &HoldSets {

@@ -107,6 +107,7 @@ impl LeaseBuilder {
                 ErrorKind::Busy | ErrorKind::Lost | ErrorKind::OutcomeUnknown => self.key.is_none(),
             };
             let Some(delay) = retries.next_delay(&error, host.until(deadline)).filter(|_| can_retry) else {
+                let error = retries.conclude(name, error);
                 let timeout = read_timeout(cutoff < Time::NEVER);
                 return timer.finish(Err(self.lock.client.explain_busy(error, timeout).await));
             };
@@ -116,7 +117,7 @@ impl LeaseBuilder {
     }
 
     /// Acquires the lease without queueing, or returns `None` if the lock is taken. A failed try ends its
-    /// key.
+    /// key. It logs a grace period as [`Lock::try_acquire`] does.
     ///
     /// # Errors
     /// See [`LeaseBuilder::acquire`].
@@ -124,7 +125,10 @@ impl LeaseBuilder {
         let (name, _) = self.lock.single("a lease")?;
         let timer = AcquireTimer::start(self.lock.client.reporter(), name);
         match timer.finish(self.attempt_until(self.cutoff(), Time(0), &Retries::default()).await) {
-            Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
+            Err(error) if error.kind() == ErrorKind::Busy => {
+                self.lock.client.warn_of_grace_period(&error, !self.lock.wait.is_zero()).await;
+                Ok(None)
+            }
             result => result.map(Some),
         }
     }

@@ -221,10 +221,14 @@ impl Lock {
                 guard.register_set(self.client.sets());
                 return Ok(guard);
             }
+            retries.mark_in_doubt();
         }
     }
 
     /// Acquires the lock without queueing, or returns `None` if it is taken.
+    ///
+    /// In the grace period after a restore, every lock appears taken. To log that, one failed try per
+    /// namespace and minute also reads the lock, which takes at most 500 ms.
     ///
     /// # Errors
     /// Fails if the options are invalid, or the cluster does not respond within
@@ -232,7 +236,10 @@ impl Lock {
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(&self) -> Result<Option<LockGuard>, Error> {
         match self.acquire_all(Duration::ZERO).await {
-            Err(error) if error.kind() == ErrorKind::Busy => Ok(None),
+            Err(error) if error.kind() == ErrorKind::Busy => {
+                self.client.warn_of_grace_period(&error, !self.wait.is_zero()).await;
+                Ok(None)
+            }
             result => result.map(Some),
         }
     }
@@ -340,9 +347,11 @@ impl Lock {
                 return Err(Error::Closed { operation: format!("acquiring {name}") });
             }
             if queue_max.is_zero() || error.kind() == ErrorKind::Invalid {
-                return Err(error);
+                return Err(retries.conclude(name, error));
             }
-            let Some(delay) = retries.next_delay(&error, host.until(deadline)) else { return Err(error) };
+            let Some(delay) = retries.next_delay(&error, host.until(deadline)) else {
+                return Err(retries.conclude(name, error));
+            };
             self.client.on_acquire_retried(name, &error);
             host.sleep(delay).await;
         }

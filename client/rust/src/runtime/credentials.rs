@@ -39,7 +39,7 @@ impl Credentials {
     }
 
     /// Loads the token from `file`, `LOCKSTEP_TOKEN_FILE` or `LOCKSTEP_AUTH_TOKEN`, whichever is set first.
-    /// Each new connection reads a file again.
+    /// A client reads a file again for each new connection, and every second while it is connected.
     ///
     /// # Errors
     ///

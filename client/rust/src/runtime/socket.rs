@@ -33,6 +33,10 @@ pub enum SocketEvent {
 pub struct Sockets(VecDeque<Socket>);
 
 impl Sockets {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Adds a connection attempt.
     pub fn connect(&mut self, connection: ConnectionId, connecting: Connecting) {
         self.0.push_back(Socket {

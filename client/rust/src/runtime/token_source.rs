@@ -13,7 +13,13 @@ use lockstep_wire::policy::BearerToken;
 pub struct TokenSource {
     pub(crate) token: SharedToken,
     /// Locked during a reload. `None` for a fixed token.
-    pub(crate) file: Option<Arc<Mutex<PathBuf>>>,
+    pub(crate) file: Option<Arc<Mutex<TokenFile>>>,
+}
+
+#[derive(Debug)]
+pub(crate) struct TokenFile {
+    path: PathBuf,
+    is_broken: bool,
 }
 
 impl TokenSource {
@@ -31,17 +37,21 @@ impl TokenSource {
         let mut source = TokenSource::from(read(path)?);
         // A pipe can be read only once, and the process may change its working directory.
         if path.is_file() {
-            source.file = Some(Arc::new(Mutex::new(std::path::absolute(path)?)));
+            let file = TokenFile { path: std::path::absolute(path)?, is_broken: false };
+            source.file = Some(Arc::new(Mutex::new(file)));
         }
         Ok(source)
     }
 
     /// Reads the file again, unless another thread is doing so. Blocks on the file system. If the file is
-    /// unreadable or malformed, logs a warning and keeps the previous token.
+    /// unreadable or malformed, logs one warning and keeps the previous token.
     pub fn reload(&self) {
-        let Some(Ok(path)) = self.file.as_deref().map(Mutex::try_lock) else { return };
-        match read(&path) {
+        let Some(Ok(mut file)) = self.file.as_deref().map(Mutex::try_lock) else { return };
+        let result = read(&file.path);
+        let was_broken = std::mem::replace(&mut file.is_broken, result.is_err());
+        match result {
             Ok(token) => self.token.replace(token),
+            Err(_) if was_broken => {}
             Err(error) => tracing::warn!(%error, "cannot reload the token file; using the previous token"),
         }
     }

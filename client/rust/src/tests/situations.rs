@@ -128,3 +128,21 @@ async fn close_waits_for_the_cancel_of_a_lease() {
         cell.reconnect(&client);
     });
 }
+
+#[tokio::test(start_paused = true)]
+async fn grant_that_expired_unseen_is_not_reported_as_unexecuted() {
+    let cell = Cell::new();
+    let client = cell.client();
+    let occupied = cell.occupy(NAME);
+    // The wait outlasts the session, so the last attempt fails to open another.
+    let lock = client.lock(NAME).wait(12 * TTL).min_hold(60 * TTL);
+    let grant_unseen = async {
+        sleep(SECOND).await;
+        cell.partition(&client);
+        drop(occupied);
+    };
+    let error = tokio::join!(lock.acquire(), grant_unseen).0.unwrap_err();
+    assert!(cell.client().lock(NAME).try_acquire().await.unwrap().is_none(), "no grant has left a min-hold");
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+    assert_eq!(lock.acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
+}
