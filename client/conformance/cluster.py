@@ -12,13 +12,17 @@ import ssl
 import subprocess
 import time
 import urllib.request
+from pathlib import Path
 
 BINARY = os.environ["LOCKSTEP_BINARY"]
+DOCS = Path(__file__).parents[2] / "docs"
 # Neither outgoing connections nor a parallel test's cluster can take the port of a server that is restarting.
 HOST = f"127.0.0.{2 + os.getpid() % 250}"
 NODES = ("node1", "node2", "node3")
 # The roles in both cells at the start of each case.
 LEADER, FOLLOWERS = NODES[0], NODES[1:]
+# Machines that a procedure can add to a cluster.
+SPARES = ("spare1", "spare2", "spare3")
 PROXIES = ("proxy1", "proxy2")
 PROXY_NAME = "locks.test"
 BALANCER_NAME = "localhost"
@@ -64,53 +68,95 @@ class Cluster:
         self.nodes = nodes
         self.processes = {}
         self.proxy_endpoints = self.nodes
-        ports = [f"{node}{port}" for node in self.nodes for port in ("", "-peer", "-http")]
+        ports = [f"{node}{port}" for node in self.nodes + SPARES for port in ("", "-peer", "-http")]
         with contextlib.ExitStack() as stack:
             self.addresses = {
                 name: f"{HOST}:{stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1]}"
                 for name in (*ports, *PROXIES, "dev", "dev-proxy", "dev-http")
             }
         self.addresses.update(addresses)
-        self._operator = f"--endpoints {self.join(self.nodes)} {tls_flags('ops')} --timeout 30s"
+
+    @property
+    def _operator(self):
+        return f"--endpoints {self.join(self.nodes)} {tls_flags('ops')} --timeout 30s"
 
     def join(self, servers):
         return ",".join(self.addresses[server] for server in servers)
 
     def create(self, grace="0s", settings=""):
         """`settings` are more lines for each node's configuration."""
-        for arguments in ("ca test", "ca other --dir other", "client ops", "client app"):
-            self._run(f"cert {arguments}")
-        self._run(f"cert proxy edge --host {HOST},{PROXY_NAME}")
+        self.run("cert ca test")
+        self.run("cert ca other --dir other")
+        for name in ("ops", "app", "edge"):
+            self.issue(name)
         # Only a restore sets the epoch, so start from the backup of an empty cluster.
         with self.development_server() as operate:
             operate("snapshot save empty.backup")
-        members = ", ".join(
+        self._members = ", ".join(
             f'{{ name = "{node}", client = "{self.addresses[node]}", peer = "{self.addresses[f"{node}-peer"]}" }}'
             for node in self.nodes
         )
         for node in self.nodes:
-            self._run(f"cert node {node} --host {self.addresses[node].split(':')[0]},{BALANCER_NAME}")
-            (self.directory / f"{node}.toml").write_text(f"""
-                data = "{node}"
-                name = "{node}"
-                admins = ["cert:ops"]
-                timing.rebalance_delay_ms = 0
-                listen.http = "{self.addresses[f"{node}-http"]}"
-                tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key" }}
-                cluster = {{ members = [{members}], shards = 1, segment_mib = 4 }}
-                {settings}
-            """)
-            self._run(f"restore empty.backup --config {node}.toml --epoch {EPOCH} --grace {grace}")
-        self._run("token create unknown.token")
+            self._configure(node, settings)
+            self.run(f"restore empty.backup --config {node}.toml --epoch {EPOCH} --grace {grace}")
+        self.run("token create unknown.token")
         (self.directory / "policy.toml").write_text(f"""
             principals."cert:app" = {{}}
-            principals."token:app".tokens = ["{self._run("token create app.token")}"]
-            principals."token:reader".tokens = ["{self._run("token create reader.token")}"]
+            principals."token:app".tokens = ["{self.run("token create app.token")}"]
+            principals."token:reader".tokens = ["{self.run("token create reader.token")}"]
             namespaces."*" = {{ lock = ["cert:app", "token:app"], read = ["token:reader"] }}
         """)
         self._start(self.nodes)
         self.operate("policy apply policy.toml")
         self._start(PROXIES)
+
+    def _configure(self, node, settings=""):
+        self.issue(node)
+        (self.directory / f"{node}.toml").write_text(f"""
+            data = "{node}"
+            name = "{node}"
+            admins = ["cert:ops"]
+            timing.rebalance_delay_ms = 0
+            listen.http = "{self.addresses[f"{node}-http"]}"
+            tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key" }}
+            cluster = {{ members = [{self._members}], cells = 2, shards = 1, segment_mib = 4 }}
+            {settings}
+        """)
+
+    def issue(self, name, options=""):
+        """Issues the certificate of a node, of the proxies (`edge`), or of a client."""
+        if name in self.nodes:
+            self.run(f"cert node {name} --host {self.addresses[name].split(':')[0]},{BALANCER_NAME} {options}")
+        elif name == "edge":
+            self.run(f"cert proxy edge --host {HOST},{PROXY_NAME} {options}")
+        else:
+            self.run(f"cert client {name} {options}")
+
+    def install(self, target, *sources):
+        """Replaces a file with the concatenation of others, by renaming."""
+        staged = self.directory / "staged"
+        staged.touch(0o600)
+        staged.write_text("".join((self.directory / source).read_text() for source in sources))
+        staged.rename(self.directory / target)
+
+    def apply_documented_policy(self):
+        """Applies the policy of docs/ops/security.md. Its tenants use `certs/shop.crt` and `billing.token`."""
+        policy = re.search(r"(?s)cat > policy.toml <<EOF\n(.*?)EOF", (DOCS / "ops/security.md").read_text())[1]
+        policy = re.sub(r"\$\(lockstep (.*)\)", lambda command: self.run(command[1]), policy)
+        (self.directory / "policy.toml").write_text(policy)
+        self.issue("shop")
+        self.operate("policy apply policy.toml")
+
+    def prepare(self, spare):
+        """Starts an empty node, which waits until a command adds it."""
+        self.nodes += (spare,)
+        self._configure(spare)
+        self._start([spare])
+
+    def decommission(self, node):
+        self.nodes = tuple(other for other in self.nodes if other != node)
+        self._stop(node)
+        shutil.rmtree(self.directory / node)
 
     def close(self):
         self._kill(self.processes)
@@ -119,7 +165,8 @@ class Cluster:
         command = [BINARY, *shlex.split(arguments)]
         return subprocess.Popen(command, cwd=self.directory, env=clean_environment(), text=True, **options)
 
-    def _run(self, arguments, check=True):
+    def run(self, arguments, check=True):
+        """Like `operate`, for a command that needs no endpoints or credentials."""
         process = self._command(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         output, errors = process.communicate()
         if process.returncode == 0:
@@ -134,7 +181,10 @@ class Cluster:
 
     def _start(self, servers):
         for server in servers:
-            if server in self.nodes:
+            if server in SPARES:
+                addresses = f"--client {self.addresses[server]} --peer {self.addresses[f'{server}-peer']}"
+                self._spawn(server, f"serve --config {server}.toml {addresses}")
+            elif server in self.nodes:
                 self._spawn(server, f"serve --config {server}.toml")
             else:
                 options = f"--listen {self.addresses[server]} --endpoints {self.join(self.proxy_endpoints)}"
@@ -155,6 +205,10 @@ class Cluster:
 
         wait_until(is_ready, f"{url} is not ready", 60)
 
+    def _stop(self, server):
+        self.processes[server].terminate()
+        assert self.processes[server].wait(30) == 0, f"{server} has not stopped cleanly"
+
     def _kill(self, servers):
         for server in servers:
             self.processes[server].kill()
@@ -169,7 +223,7 @@ class Cluster:
         self._spawn("dev", f"dev --replicas 1 --cells 2 --data dev {listen}")
         try:
             self._await_proxy(f"http://{self.addresses['dev-proxy']}")
-            yield lambda arguments: self._run(f"{arguments} --endpoints {self.addresses['dev']}")
+            yield lambda arguments: self.run(f"{arguments} --endpoints {self.addresses['dev']}")
         finally:
             self._kill(["dev"])
             shutil.rmtree(self.directory / "dev")
@@ -183,12 +237,21 @@ class Cluster:
         finally:
             self._start(servers)
 
-    def restart(self, node):
-        """Does one step of the rolling restart in docs/ops/upgrade.md."""
-        self.processes[node].terminate()
-        assert self.processes[node].wait(30) == 0, f"{node} has not stopped cleanly"
-        self._start([node])
-        self.operate(f"members wait {self.addresses[node]}")
+    @contextlib.contextmanager
+    def started(self, *servers):
+        """Runs killed servers for a block."""
+        self._start(servers)
+        try:
+            yield
+        finally:
+            self._kill(servers)
+
+    def restart(self, server):
+        """Restarts a proxy, or does one step of the rolling restart in docs/ops/upgrade.md."""
+        self._stop(server)
+        self._start([server])
+        if server in self.nodes:
+            self.operate(f"members wait {self.addresses[server]}")
 
     def frozen(self, *servers):
         """Stops servers for a block. Their connections stay open."""
@@ -212,7 +275,7 @@ class Cluster:
 
     def operate(self, arguments, check=True):
         """Runs a command as the operator. Returns its output, or without `check` None if it fails."""
-        return self._run(f"{arguments} {self._operator}", check)
+        return self.run(f"{arguments} {self._operator}", check)
 
     @contextlib.contextmanager
     def running(self, arguments, command):

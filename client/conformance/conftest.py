@@ -25,6 +25,16 @@ def cluster(shared_cluster):
     return shared_cluster
 
 
+@pytest.fixture
+def documented_cluster(tmp_path):
+    """A cluster for one test, with the policy that the guides recommend."""
+    with contextlib.closing(Cluster(tmp_path)) as cluster:
+        cluster.create()
+        cluster.apply_documented_policy()
+        cluster.await_health()
+        yield cluster
+
+
 @pytest.fixture(params=[*LANGUAGES, "reference"])
 def start(request, cluster):
     """Starts a worker in the language under test."""

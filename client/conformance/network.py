@@ -4,6 +4,7 @@ import collections
 import contextlib
 import http.client
 import http.server
+import math
 import selectors
 import socket
 import socketserver
@@ -22,6 +23,7 @@ class Listener(socketserver.ThreadingTCPServer):
     request_queue_size = 1024
 
     def __enter__(self):
+        self._connections = set()
         host, self.port = self.server_address
         self.address = f"{host}:{self.port}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -31,8 +33,16 @@ class Listener(socketserver.ThreadingTCPServer):
         self.shutdown()
         self.server_close()
 
+    def disconnect(self):
+        """Closes the open connections."""
+        for connection in list(self._connections):
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
     def finish_request(self, connection, peer):
-        with contextlib.suppress(OSError):
+        # A TLS handshake takes over the original socket.
+        with contextlib.suppress(OSError), connection.dup() as duplicate:
+            self._connections.add(duplicate)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.serve(connection, peer)
 
@@ -45,6 +55,7 @@ class Relay(Listener):
         # Seconds for which a new connection gets no answer, as in a queue of handshakes.
         self.delay = 0
         self.accepted = 0
+        self.first_accepted_at = math.inf
         self.delayed_max = 0
         self._delayed = 0
         self._silenced = 0
@@ -58,6 +69,7 @@ class Relay(Listener):
     def serve(self, connection, peer):
         with self._mutex:
             self.accepted += 1
+            self.first_accepted_at = min(self.first_accepted_at, time.monotonic())
             number = self.accepted
             self._delayed += 1
             self.delayed_max = max(self.delayed_max, self._delayed)
@@ -97,6 +109,7 @@ class Balancer(Listener):
         self.faults = collections.defaultdict(list)
         self._target = cluster.addresses[PROXIES[0]]
         self._idle = []
+        self.has_resumed_tls = False
         certs = cluster.directory / "certs"
         self._client_tls = ssl.create_default_context(cafile=certs / "ca.crt")
         self._server_tls = None
@@ -108,6 +121,7 @@ class Balancer(Listener):
     def serve(self, connection, peer):
         if self._server_tls:
             connection = self._server_tls.wrap_socket(connection, server_side=True)
+            self.has_resumed_tls |= connection.session_reused
         with connection:
             Exchange(connection, peer, self)
 

@@ -44,7 +44,7 @@ def test_holder_survives_a_short_outage_of_its_only_proxy(cluster, start, name):
 
 
 def test_holder_fails_over_from_a_dead_or_frozen_server(cluster, start, name):
-    worker = start()
+    worker = start(KEEP_PROXY_ORDER="true")
     with cluster.killed(worker.endpoints[0]):
         fence = worker.acquire("a", name, wait=10_000)
     # The worker now uses the last proxy, and after the first freeze the other one.

@@ -217,7 +217,7 @@ def test_lost_session_is_closed_after_a_long_outage(cluster, start, pool):
 @pytest.mark.parametrize("fault, ttl, seconds", [("killed", 4, 6), ("frozen", 6, 20)], ids=["killed", "frozen"])
 def test_failed_server_moves_nothing(cluster, start, pool, fault, ttl, seconds):
     """A resumed watch can be silent for longer than the first TTL. A native watch notices a freeze after 12 s."""
-    worker = start(ttl=ttl)
+    worker = start(ttl=ttl, KEEP_PROXY_ORDER="true")
     a, b = (pool.join(worker, 4) for _ in range(2))
     before = pool.settle({a: 2, b: 2})
     runs = pool.runs()

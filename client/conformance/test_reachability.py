@@ -3,20 +3,14 @@
 import contextlib
 import re
 import subprocess
-import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
-from cluster import BALANCER_NAME, FOLLOWERS, LEADER, NODES, PROXIES, Cluster, wait_until
-from driver import LANGUAGES, NATIVE, Workers
+from application import TTL, undisturbed
+from cluster import BALANCER_NAME, DOCS, FOLLOWERS, LEADER, NODES, PROXIES, Cluster, wait_until
+from driver import NATIVE
 from firewall import CLIENT_GID, HOSTS, hide, private_network
-from pool import Pool
-
-# The libraries' default.
-TTL = 10
 
 
 @pytest.fixture
@@ -33,7 +27,7 @@ def cluster(tmp_path):
 
 @pytest.fixture
 def haproxy(cluster):
-    page = (Path(__file__).parents[2] / "docs/ops/deploy.md").read_text()
+    page = (DOCS / "ops/deploy.md").read_text()
     config = re.search(r"(?s)```haproxy\n(.*?)```", page)[1]
     # The nodes use the same port on this host's other addresses.
     config = config.replace("bind :", "bind 127.0.0.1:").replace("/etc/lockstep", "certs")
@@ -43,65 +37,19 @@ def haproxy(cluster):
         process.kill()
 
 
-class Application:
-    """Holds a lock and a lease, and keeps taking another lock, which it watches."""
-
-    def __init__(self, worker, name):
-        self.worker = worker
-        self.name = f"{name}-{worker.language}"
-        self.holds = {
-            "lock": worker.acquire("lock", f"{self.name}/lock"),
-            "lease": worker.acquire("lease", f"{self.name}/lease", f"lease:{TTL * 1000}"),
-        }
-        self.grants = []
-        worker.ask(f"watch watch {self.name}", "reset")
-
-    def run(self, cluster, faults_ended):
-        while not faults_ended.wait(0.3):
-            self.worker.ask(f"renew lease {TTL * 1000}", "renewed")
-            turn = f"turn{len(self.grants)}"
-            self.grants.append(self.worker.acquire(turn, self.name))
-            self.worker.release(turn)
-            for id, fence in self.holds.items():
-                self.worker.expect_held(id, fence)
-        for id, fence in self.holds.items():
-            assert [int(holder["fence"]) for holder in cluster.holders(f"{self.name}/{id}")] == [fence]
-        for fence in self.grants:
-            assert self.worker.expect("watch", "held").text == f"{self.name} {fence}:0:"
-            assert self.worker.expect("watch", "ended").text == f"{self.name} released"
-
-
 @contextlib.contextmanager
-def undisturbed(cluster, name, endpoints, hidden=()):
-    """Runs an application in each language, which the block's faults must not disturb. Yields the nodes' clients."""
+def undisturbed_through(cluster, name, endpoints, hidden=()):
+    """Like `undisturbed`, with these endpoints for all clients of the nodes. Yields the processes of those clients."""
     with cluster.killed(*PROXIES):
         cluster.proxy_endpoints = endpoints
         hide(*hidden)
-    pool = Pool(cluster, name)
-    faults_ended = threading.Event()
-    with Workers(cluster, None, ttl=TTL, nodes=endpoints) as start, ThreadPoolExecutor(len(LANGUAGES)) as executor:
-        workers = [start(language) for language in LANGUAGES]
-        members = [pool.join(worker, len(workers)) for worker in workers]
-        shares = dict.fromkeys(members, 1)
-        before = pool.settle(shares), pool.runs()
-        try:
-            runs = [executor.submit(Application(worker, name).run, cluster, faults_ended) for worker in workers]
-            native = [worker.process for worker in workers if worker.language in NATIVE]
-            yield native + [cluster.processes[proxy] for proxy in PROXIES]
-            # Long enough for a session to expire, and then for a worker to give up a silent watch.
-            time.sleep(2.5 * TTL)
-        finally:
-            faults_ended.set()
-        for run in runs:
-            run.result()
-        assert (pool.settle(shares), pool.runs()) == before, "work has moved"
-        for member in members[:-1]:
-            member.leave()
-        pool.settle({members[-1]: len(workers)})
+    with undisturbed(cluster, name, nodes=endpoints) as workers:
+        native = [worker.process for worker in workers if worker.language in NATIVE]
+        yield native + [cluster.processes[proxy] for proxy in PROXIES]
 
 
 def test_all_languages_survive_a_cut_from_the_leader(cluster, name):
-    with undisturbed(cluster, name, [LEADER]) as clients:
+    with undisturbed_through(cluster, name, [LEADER]) as clients:
         assert cluster.leader(f"{name}/members") == LEADER
         assert all(LEADER in cluster.connected_nodes(client) for client in clients)
         hide(LEADER)
@@ -110,7 +58,7 @@ def test_all_languages_survive_a_cut_from_the_leader(cluster, name):
 
 def test_all_languages_need_only_one_node(cluster, name):
     reachable, other = FOLLOWERS
-    with undisturbed(cluster, name, [reachable], hidden=[LEADER, other]):
+    with undisturbed_through(cluster, name, [reachable], hidden=[LEADER, other]):
         assert cluster.forwarded_clients(LEADER) > len(NATIVE)
         cluster.restart(reachable)
         time.sleep(TTL / 2)
@@ -120,7 +68,7 @@ def test_all_languages_need_only_one_node(cluster, name):
 
 
 def test_all_languages_need_only_a_load_balancer(cluster, haproxy, name):
-    with undisturbed(cluster, name, ["balancer"], hidden=NODES):
+    with undisturbed_through(cluster, name, ["balancer"], hidden=NODES):
         for node in NODES:
             cluster.restart(node)
         # The node that restarted first has taken over clients from the others.
@@ -130,6 +78,6 @@ def test_all_languages_need_only_a_load_balancer(cluster, haproxy, name):
 
 
 def test_all_languages_survive_a_rolling_restart(cluster, name):
-    with undisturbed(cluster, name, NODES):
+    with undisturbed_through(cluster, name, NODES):
         for node in NODES:
             cluster.restart(node)

@@ -3,14 +3,14 @@
 import re
 import subprocess
 import time
-from pathlib import Path
 
-from cluster import BINARY, NODES, clean_environment
+from cluster import BINARY, DOCS, NODES, clean_environment
 
-PAGE = Path(__file__).parents[2] / "docs/guide/recipes.md"
+PAGE = DOCS / "guide/recipes.md"
 
 
-def test_periodic_job_runs_once_per_period_through_an_outage(cluster, tmp_path):
+def test_periodic_job_runs_once_per_period_through_an_outage(documented_cluster, tmp_path):
+    cluster = documented_cluster
     script = re.search(r"```sh\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
     (tmp_path / "lockstep").symlink_to(BINARY)
     for program, text in {"report.sh": 'echo "$1" >> runs', "date": 'exec /bin/date -d "$NOW" "$@"'}.items():
@@ -20,7 +20,8 @@ def test_periodic_job_runs_once_per_period_through_an_outage(cluster, tmp_path):
         "PATH": f"{tmp_path}:/usr/bin:/bin",
         "LOCKSTEP_ENDPOINTS": cluster.join(NODES),
         "LOCKSTEP_TLS_CA": cluster.directory / "certs/ca.crt",
-        "LOCKSTEP_TOKEN_FILE": cluster.directory / "app.token",
+        "LOCKSTEP_TLS_CERT": cluster.directory / "certs/shop.crt",
+        "LOCKSTEP_TLS_KEY": cluster.directory / "certs/shop.key",
     }
 
     def start_hosts(now):

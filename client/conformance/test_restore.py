@@ -5,8 +5,8 @@ import re
 
 import pytest
 
-from cluster import Cluster
-from driver import libraries
+from cluster import Cluster, wait_until
+from driver import libraries, only
 
 
 @pytest.fixture
@@ -23,3 +23,18 @@ def test_busy_error_shows_the_grace_period_until_it_is_ended(cluster, start, nam
     assert re.search(r"grace period \([1-9].* left\)", message), message
     cluster.operate(f"end-grace --namespace {name.split('/')[2]} --force")
     worker.ask(f"acquire b {name} exclusive try", "acquired")
+
+
+# A try in Go always returns the error above.
+@only("node", "java", "python", "rust")
+def test_try_without_an_error_logs_the_grace_period_once_per_namespace(cluster, start):
+    def warnings():
+        return re.findall(r"/ls/(\w+)/.*grace period \([1-9].* left\)", worker.log.read_text())
+
+    cluster.operate("end-grace --namespace ended --force")
+    cluster.block("/ls/ended/job")
+    worker = start()
+    for i, name in enumerate(["ended/job", "first/a", "first/b", "first/a", "second/a"]):
+        worker.ask(f"try try{i} /ls/{name}", "busy")
+    wait_until(lambda: {"first", "second"} <= set(warnings()), "the grace period was not logged")
+    assert sorted(warnings()) == ["first", "second"]

@@ -1,9 +1,11 @@
 """Credentials. The other tests use TLS and a token file."""
 
 import shutil
+import time
 
 from cluster import wait_until
-from driver import NATIVE
+from driver import NATIVE, libraries, only
+from network import Balancer
 
 BOM = "\ufeff"
 
@@ -62,3 +64,60 @@ def test_concatenated_pem_files_are_read(cluster, start, name):
     cert = write("marked.crt", BOM + read("certs/app.crt") + ours)
     key = write("marked.key", BOM + read("certs/app.key"))
     start(TOKEN_FILE=None, TLS_CERT=cert, TLS_KEY=key).acquire("a", name)
+
+
+@libraries
+def test_broken_tls_file_keeps_the_previous_configuration(cluster, start, name):
+    files = {"own-ca.crt": "certs/ca.crt", "own.crt": "certs/app.crt", "own.key": "certs/app.key"}
+
+    def repair():
+        for target, source in files.items():
+            cluster.install(target, source)
+
+    repair()
+    worker = start(TOKEN_FILE=None, TLS_CA="own-ca.crt", TLS_CERT="own.crt", TLS_KEY="own.key")
+    worker.acquire("first", name)
+    faults = {
+        "missing-ca": (cluster.directory / "own-ca.crt").unlink,
+        "empty-ca": lambda: cluster.install("own-ca.crt"),
+        "empty-certificate": lambda: cluster.install("own.crt"),
+        "mismatched-key": lambda: cluster.install("own.key", "certs/ops.key"),
+    }
+    for id, damage in faults.items():
+        with cluster.killed(*worker.servers):
+            repair()
+            damage()
+        worker.acquire(id, f"{name}-{id}", wait=15_000)
+        assert cluster.holders(f"{name}-{id}")[0]["principal"] == "cert:app"
+    assert "cannot reload the TLS files" in worker.log.read_text()
+
+
+@libraries
+def test_broken_token_file_keeps_the_previous_token(cluster, start, name):
+    cluster.install("own.token", "app.token")
+    worker = start(TOKEN_FILE="own.token")
+    worker.acquire("first", f"{name}-first")
+    with cluster.killed(*worker.servers):
+        cluster.install("own.token")
+    worker.acquire("a", name, wait=15_000)
+
+
+@only("go", "node", "java")
+def test_removed_ca_is_refused_even_if_the_server_resumes_sessions(cluster, start, name):
+    """Nodes and proxies resume no TLS sessions, but a load balancer may."""
+    cluster.install("own-ca.crt", "certs/ca.crt", "other/ca.crt")
+    with Balancer(cluster, has_tls=True) as balancer:
+        worker = start(PROXY=balancer.address, TLS_CA="own-ca.crt")
+        worker.ask(f"get first {name}", "lock")
+        balancer.disconnect()
+        worker.ask(f"get second {name}", "lock")
+        assert balancer.has_resumed_tls or worker.language != "java", "the case does not cover resumption"
+        cluster.install("own-ca.crt", "other/ca.crt")
+        # Node.js reads its files at most every 100 ms.
+        time.sleep(0.5)
+        balancer.disconnect()
+        worker.send(f"acquire standby {name} exclusive forever")
+        assert "certificate" in worker.ask(f"get refused {name}", "error").text
+        worker.expect_nothing("standby")
+        cluster.install("own-ca.crt", "certs/ca.crt")
+        worker.expect("standby", "acquired")

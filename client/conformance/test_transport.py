@@ -1,6 +1,7 @@
 """The transport rules of the HTTP clients. See docs/design/http-clients.md."""
 
 import contextlib
+import math
 import time
 
 import pytest
@@ -136,6 +137,31 @@ def test_holder_fails_over_between_the_addresses_of_a_name(cluster, start, name)
                 worker.expect_held("a", fence)
 
 
+@only("go", "node", "java")
+@pytest.mark.parametrize("has_one_name", [False, True], ids=["list", "name"])
+def test_clients_spread_unless_they_keep_the_order(cluster, start, name, has_one_name):
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(Relay(cluster))
+        if has_one_name:
+            second = stack.enter_context(Relay(cluster, host=SECOND_HOST, port=first.port))
+            settings = {"hosts": cluster.publish(HOST, SECOND_HOST), "PROXY": f"{PROXY_NAME}:{first.port}"}
+        else:
+            second = stack.enter_context(Relay(cluster))
+            settings = {"PROXY": f"{first.address},{second.address}"}
+
+        def choose(**options):
+            """Returns the relay that a new client dials first."""
+            first.first_accepted_at = second.first_accepted_at = math.inf
+            worker = start(ttl=LONG_TTL, **settings, **options)
+            worker.ask(f"get a {name}", "lock")
+            worker.kill()
+            return min(first, second, key=lambda relay: relay.first_accepted_at)
+
+        assert all(choose(KEEP_PROXY_ORDER="true") is first for _ in range(6))
+        chosen = choose()
+        assert any(choose() is not chosen for _ in range(24)), "all clients use the same proxy"
+
+
 @only("go", "node", "reference")
 def test_failure_resolves_the_name_again(cluster, start, name):
     with Relay(cluster) as first, Relay(cluster, PROXIES[1], SECOND_HOST, first.port):
@@ -229,4 +255,4 @@ def test_client_port_gets_a_hint_and_is_retried(cluster, start, name, node, has_
         worker.send(f"acquire waiter {name} exclusive forever")
         assert "client port" in worker.ask(f"acquire a {name} exclusive 3000", "error").text
         worker.expect_nothing("waiter")
-        start(servers=[node, proxy], **settings).acquire("a", name)
+        start(servers=[node, proxy], KEEP_PROXY_ORDER="true", **settings).acquire("a", name)

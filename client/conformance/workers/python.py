@@ -233,6 +233,11 @@ class Worker:
                 emit("left", id)
             case ("leading",):
                 emit("leading", id, "yes" if self.elections[id].is_leader else "no")
+            case "try", name:
+                hold = await self.client.lock(name).try_acquire()
+                if hold:
+                    await hold.release()
+                emit("free" if hold else "busy", id)
             case "discard", name:
                 await self.client.lock(name).try_acquire()
                 gc.collect()

@@ -163,6 +163,10 @@ async fn run(client: Client, line: String, commands: Commands) {
         ["campaign", id, name, value] => {
             acquire(id, &[name], client.lock(name).value(value), "exclusive", commands).await
         }
+        ["try", id, name] => {
+            let result = client.lock(name).try_acquire().await;
+            result.map(|guard| println!("{} {id}", if guard.is_some() { "free" } else { "busy" }))
+        }
         ["observe", id, name] => observe(id, &client, name).await,
         ["owners", id, name, key] => follow_owners(id, &client, name, key).await,
         ["partition-of", id, key, count] => {

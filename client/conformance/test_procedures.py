@@ -1,0 +1,166 @@
+"""The procedures of docs/ops, under applications in all five libraries, with TLS and the documented policy."""
+
+import re
+import time
+
+import pytest
+
+from application import TTL, undisturbed
+from cluster import EPOCH, NODES, PROXIES, SPARES, wait_until
+from driver import LANGUAGES, Workers
+from pool import Member, Pool
+
+NAME = "/ls/shop/job"
+SHOP = {"nodes": NODES, "TOKEN_FILE": None, "TLS_CERT": "certs/shop.crt", "TLS_KEY": "certs/shop.key"}
+CERTIFICATES = (*NODES, "edge", "ops", "shop")
+# Servers read their TLS files every second, and native clients their token files.
+RELOAD_SECONDS = 2
+
+
+@pytest.fixture
+def cluster(documented_cluster):
+    return documented_cluster
+
+
+def test_all_languages_survive_the_rotation_of_certificates(cluster):
+    validity = 70
+    expiry = time.monotonic() + validity
+    cluster.issue("shop", f"--force --valid-for {validity}s")
+    with undisturbed(cluster, NAME, **SHOP):
+        for name in CERTIFICATES:
+            cluster.issue(name, "--force")
+        time.sleep(max(0, expiry - time.monotonic()))
+
+
+def test_all_languages_survive_the_rotation_of_the_ca(cluster):
+    def finish_step():
+        time.sleep(RELOAD_SECONDS)
+        cluster.await_health()
+
+    with undisturbed(cluster, NAME, **SHOP):
+        cluster.run("cert ca test --dir certs2")
+        cluster.install("certs/ca.crt", "certs/ca.crt", "certs2/ca.crt")
+        finish_step()
+        for name in CERTIFICATES:
+            cluster.issue(name, "--dir certs2")
+            cluster.install(f"certs/{name}.crt", f"certs2/{name}.crt")
+            cluster.install(f"certs/{name}.key", f"certs2/{name}.key")
+        finish_step()
+        cluster.install("certs/ca.crt", "certs2/ca.crt")
+        finish_step()
+        for server in NODES + PROXIES:
+            cluster.restart(server)
+
+
+def test_all_languages_survive_the_rotation_of_a_token(cluster):
+    def apply(text):
+        path.write_text(text)
+        cluster.operate("policy apply policy.toml")
+
+    path = cluster.directory / "policy.toml"
+    policy = path.read_text()
+    old = re.search(r'"sha256:\w+"', policy)[0]
+    with undisturbed(cluster, "/ls/billing/job", nodes=NODES, TOKEN_FILE="billing.token"):
+        new = f'"{cluster.run("token create new.token")}"'
+        apply(policy.replace(old, f"{old}, {new}"))
+        cluster.install("billing.token", "new.token")
+        time.sleep(RELOAD_SECONDS)
+        apply(policy.replace(old, new))
+
+
+def test_all_languages_survive_the_replacement_of_every_member(cluster):
+    with undisturbed(cluster, NAME, **SHOP):
+        for old, new in zip(NODES, SPARES, strict=True):
+            cluster.prepare(new)
+            verdict = cluster.operate(f"members replace {cluster.addresses[old]} {cluster.addresses[new]}")
+            assert "no cell needs it" in verdict
+            cluster.decommission(old)
+            cluster.await_health()
+
+
+def test_all_languages_survive_the_move_of_every_cell(cluster):
+    with undisturbed(cluster, NAME, **SHOP) as workers:
+        for spare in SPARES:
+            cluster.prepare(spare)
+        move = f"cells move 0-1 --to {cluster.join(SPARES)}"
+        cluster.operate(f"{move} --dry-run")
+        cluster.operate(move)
+        cluster.await_health()
+        for node in NODES:
+            cluster.decommission(node)
+        for worker in workers:
+            worker.acquire("report", f"/ls/shop-jobs/{worker.language}")
+
+
+class Service:
+    """Holds a lock and a lease, leads an election and watches it. A move or a restore interrupts all of these."""
+
+    def __init__(self, worker):
+        self.worker = worker
+        self.path = f"{NAME}-{worker.language}"
+        self.leader = Member(worker, "leader")
+        self.leader.send("lead", f"{self.path}/leader", "prompt")
+        wait_until(lambda: self.leader.running, f"{worker.language} does not lead")
+        worker.ask(f"watch watch {self.path}/leader", "reset")
+        worker.acquire("lock", f"{self.path}/lock")
+        self.last_fence = worker.acquire("lease", f"{self.path}/lease", "lease:200000")
+
+    def expect_recovery(self):
+        """Checks that the process works again without a restart, and with higher fences."""
+        language = self.worker.language
+        wait_until(lambda: self.leader.running.get(0, 0) > self.last_fence, f"{language} does not lead again", 60)
+        term = f"{self.path}/leader {self.leader.running[0]}:"
+        wait_until(
+            lambda: any(event.text.startswith(term) for event in self.worker.take_all("watch")),
+            f"the watch of {language} has not resumed",
+        )
+        assert self.worker.acquire("new-lock", f"{self.path}/lock") > self.last_fence
+        assert self.worker.acquire("new-lease", f"{self.path}/lease", "lease:200000") > self.last_fence
+
+
+@pytest.fixture
+def services(cluster):
+    with Workers(cluster, None, ttl=TTL, **SHOP) as start:
+        yield [Service(start(language)) for language in LANGUAGES]
+
+
+def test_all_languages_follow_the_move_of_a_namespace(cluster, services):
+    pool = Pool(cluster, NAME)
+    shares = {pool.join(service.worker, len(services)): 1 for service in services}
+    before = pool.settle(shares)
+    with cluster.moving(f"{services[0].path}/lock"):
+        for service in services:
+            service.worker.expect("lock", "revoke-requested")
+            service.worker.release("lock")
+            service.worker.ask("renew lease 200000", "renewed")
+            service.worker.release("lease")
+    for service in services:
+        service.expect_recovery()
+    pool.settle(shares, after=before)
+
+
+def test_all_languages_recover_from_a_restore(cluster, services):
+    pool = Pool(cluster, NAME)
+    shares = {pool.join(service.worker, len(services)): 1 for service in services}
+    before = pool.settle(shares)
+    cluster.operate("snapshot save latest.backup")
+    with cluster.killed(*NODES):
+        for node in NODES:
+            (cluster.directory / node).rename(cluster.directory / f"{node}-old")
+            cluster.run(f"restore latest.backup --config {node}.toml --epoch {EPOCH + 1} --grace safe")
+        # An operator starts the nodes one at a time, so the first has no quorum for a while.
+        with cluster.started(NODES[0]):
+            time.sleep(TTL)
+    cluster.operate("policy apply policy.toml")
+    for service in services:
+        service.worker.expect("lock", "lost")
+        service.worker.ask("renew lease 200000", "error")
+        service.worker.expect_no_fence("lease")
+        assert "grace period" in service.worker.ask(f"acquire early {service.path}/lock exclusive try", "busy").text
+        wait_until(lambda service=service: not service.leader.running, "a leader has outlasted the restore")
+    # The long `max_lease` of the jobs does not delay the application's other locks.
+    assert re.search(r"grace period: [1-6]m", cluster.operate(f"get {NAME}"))
+    cluster.operate("end-grace --namespace shop --force")
+    for service in services:
+        service.expect_recovery()
+    pool.settle(shares, after=before, timeout=60)
