@@ -67,10 +67,12 @@ def documented_policy(server: Server, tmp_path: Path) -> None:
     """Give the server's clients the namespaces and quotas of the tenant `shop` in docs/ops/security.md."""
     guide = (Path(__file__).parents[3] / "docs/ops/security.md").read_text()
     [shop] = re.findall(r'(?s)policy.toml <<EOF\n(.*?)\[principals."token:billing"\]', guide)
-    # The tests also revoke.
-    policy = shop.replace('[principals."cert:shop"]', "[principals.anonymous]\ncluster_admin = true")
-    (tmp_path / "policy.toml").write_text(policy.replace("cert:shop", "anonymous"))
-    subprocess.run([BINARY, "policy", "apply", "policy.toml"], cwd=tmp_path, check=True)
+    token_hash = subprocess.check_output([BINARY, "token", "create", "ops"], cwd=tmp_path, text=True).strip()
+    # The tests also revoke, which needs `admin`.
+    policy = shop.replace("cert:shop", "anonymous").replace("lock = ", "admin = ")
+    policy += f'[principals."token:ops"]\ntokens = ["{token_hash}"]\ncluster_admin = true\n'
+    (tmp_path / "policy.toml").write_text(policy)
+    subprocess.run([BINARY, "policy", "apply", "policy.toml", "--token-file=ops"], cwd=tmp_path, check=True)
 
 
 def test_hourly_and_daily_jobs_fit_the_documented_policy(tmp_path: Path) -> None:
