@@ -1,6 +1,7 @@
 """Credentials. The other tests use TLS and a token file."""
 
 import shutil
+import subprocess
 import time
 
 from cluster import wait_until
@@ -90,6 +91,28 @@ def test_broken_tls_file_keeps_the_previous_configuration(cluster, start, name):
         worker.acquire(id, f"{name}-{id}", wait=15_000)
         assert cluster.holders(f"{name}-{id}")[0]["principal"] == "cert:app"
     assert "cannot reload the TLS files" in worker.log.read_text()
+
+
+@libraries
+def test_ca_is_reloaded_although_the_key_is_mismatched(cluster, start, name):
+    cluster.install("own-ca.crt", "other/ca.crt")
+    cluster.install("own.crt", "certs/app.crt")
+    worker = start(TOKEN_FILE=None, TLS_CA="own-ca.crt", TLS_CERT="own.crt", TLS_KEY="certs/app.key")
+    cluster.install("own-ca.crt", "other/ca.crt", "certs/ca.crt")
+    cluster.install("own.crt", "certs/ops.crt")
+    worker.acquire("a", name)
+    assert cluster.holders(name)[0]["principal"] == "cert:app"
+
+
+@libraries
+def test_keys_in_the_traditional_formats_are_read(cluster, start, name):
+    """These are PKCS #1 and SEC 1, which cert-manager and older versions of OpenSSL write by default."""
+    for id, generate in {"rsa": "genrsa -traditional", "ec": "ecparam -name prime256v1 -genkey"}.items():
+        extensions = "-addext subjectAltName=URI:lockstep://test/client/app -addext basicConstraints=CA:FALSE"
+        issue = f"req -x509 -key {id}.key -CA certs/ca.crt -CAkey certs/ca.key -subj /CN=app {extensions}"
+        for command in (f"{generate} -out {id}.key", f"{issue} -out {id}.crt"):
+            subprocess.run(["openssl", *command.split()], cwd=cluster.directory, check=True)
+        start(TOKEN_FILE=None, TLS_CERT=f"{id}.crt", TLS_KEY=f"{id}.key").acquire("a", f"{name}-{id}")
 
 
 @libraries

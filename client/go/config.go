@@ -77,8 +77,6 @@ func (c Config) withDefaults() (Config, error) {
 		c.CAFile = cmp.Or(c.CAFile, getenv("LOCKSTEP_TLS_CA"))
 		c.CertFile = cmp.Or(c.CertFile, getenv("LOCKSTEP_TLS_CERT"))
 		c.KeyFile = cmp.Or(c.KeyFile, getenv("LOCKSTEP_TLS_KEY"))
-	} else {
-		c.TLS = c.TLS.Clone()
 	}
 	if c.Token == "" && c.TokenFile == "" {
 		c.Token = getenv("LOCKSTEP_AUTH_TOKEN")
@@ -150,28 +148,25 @@ func (c Config) token() (string, error) {
 	return token, nil
 }
 
-// tlsConfig returns the current settings for https addresses. Those from files resume no sessions, so each handshake
-// verifies the server against the current CAs.
-func (c Config) tlsConfig() (*tls.Config, error) {
+// tlsSource returns a function that provides the settings for a new connection. Those from files resume no sessions, so
+// each handshake verifies the server against the current CAs.
+func (c Config) tlsSource() (func() *tls.Config, error) {
 	if c.TLS != nil {
-		return c.TLS, nil
+		own := c.TLS.Clone()
+		return own.Clone, nil
 	}
-	config := &tls.Config{}
-	if c.CAFile != "" {
-		var err error
-		if config.RootCAs, err = loadCAs(c.CAFile); err != nil {
-			return nil, fmt.Errorf("cannot read the CA (LOCKSTEP_TLS_CA or Config.CAFile): %w", err)
-		}
+	// These are independent, so that a half-replaced key pair does not hide a new CA.
+	const warning = "lockstep: cannot reload the TLS files; using the previous "
+	roots, err := newReloader(c.loadCAs, c.Logger, warning+"CAs")
+	if err != nil {
+		return nil, fmt.Errorf("cannot read the CA (LOCKSTEP_TLS_CA or Config.CAFile): %w", err)
 	}
-	if c.CertFile != "" {
-		certificate, err := c.loadCertificate()
-		if err != nil {
-			return nil, fmt.Errorf("cannot load the client certificate or its key: %w", err)
-		}
-		// Unlike the field Certificates, this also presents a certificate whose CA the server does not list.
-		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return certificate, nil }
+	certificate, err := newReloader(c.loadCertificate, c.Logger, warning+"certificate and key")
+	if err != nil {
+		return nil, fmt.Errorf("cannot load the client certificate or its key: %w", err)
 	}
-	return config, nil
+	present := func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return certificate(), nil }
+	return func() *tls.Config { return &tls.Config{RootCAs: roots(), GetClientCertificate: present} }, nil
 }
 
 // proxyURL returns the base URL for an entry of Proxies.

@@ -40,19 +40,27 @@ func readPEM(path string) ([]byte, error) {
 	return content, nil
 }
 
-func loadCAs(path string) (*x509.CertPool, error) {
-	content, err := readPEM(path)
+// loadCAs returns nil, which selects the system's roots, only if no file is configured.
+func (c Config) loadCAs() (*x509.CertPool, error) {
+	if c.CAFile == "" {
+		return nil, nil
+	}
+	content, err := readPEM(c.CAFile)
 	if err != nil {
 		return nil, err
 	}
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(content) {
-		return nil, errors.New(path + " has no PEM certificate")
+		return nil, errors.New(c.CAFile + " has no PEM certificate")
 	}
 	return pool, nil
 }
 
+// loadCertificate returns an empty certificate, which is not sent, if none is configured.
 func (c Config) loadCertificate() (*tls.Certificate, error) {
+	if c.CertFile == "" {
+		return &tls.Certificate{}, nil
+	}
 	chain, err := readPEM(c.CertFile)
 	if err != nil {
 		return nil, err

@@ -54,7 +54,7 @@ func newTransport(open context.Context, config Config, reporter reporter) (*tran
 	if err != nil {
 		return nil, err
 	}
-	tlsConfig, err := newReloader(config.tlsConfig, config.Logger, "lockstep: cannot reload the TLS files; using the previous ones")
+	tlsConfig, err := config.tlsSource()
 	if err != nil {
 		return nil, err
 	}

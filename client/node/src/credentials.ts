@@ -5,8 +5,9 @@
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { createSecureContext, type SecureContext } from "node:tls";
+import { isDeepStrictEqual } from "node:util";
 import { checkKeys, InvalidArgumentError } from "./errors.js";
-import type { ClientOptions, Logger } from "./settings.js";
+import type { ClientOptions, Logger, TlsOptions } from "./settings.js";
 
 const RELOAD_INTERVAL_MS = 100;
 const CA = "tls.caFile (LOCKSTEP_TLS_CA)";
@@ -14,6 +15,12 @@ const CERT = "tls.certFile (LOCKSTEP_TLS_CERT)";
 const KEY = "tls.keyFile (LOCKSTEP_TLS_KEY)";
 
 type Env = NonNullable<ClientOptions["env"]>;
+
+interface PemFiles {
+  ca?: string;
+  cert?: string;
+  key?: string;
+}
 
 export class Credentials {
   readonly hasTlsFiles: boolean;
@@ -32,7 +39,7 @@ export class Credentials {
     const keyFile = tls.keyFile ?? env.LOCKSTEP_TLS_KEY;
     if (Boolean(certFile) !== Boolean(keyFile)) throw new InvalidArgumentError(`set both ${CERT} and ${KEY}`);
     this.hasTlsFiles = Boolean(caFile || certFile);
-    this.#loadTls = reloader("the TLS files", tlsLoader({ caFile, certFile, keyFile }), logger);
+    this.#loadTls = tlsReloader({ caFile, certFile, keyFile }, logger);
     this.#loadToken = reloader("the token file", tokenLoader(options, env), logger);
     this.secureContext = this.#loadTls();
     this.token = this.#loadToken();
@@ -85,27 +92,44 @@ function tokenLoader(options: ClientOptions, env: Env): () => string | undefined
   };
 }
 
-function tlsLoader({ caFile, certFile, keyFile }: NonNullable<ClientOptions["tls"]>): () => SecureContext {
-  let last: { contents: string; context: SecureContext } | undefined;
-  return () => {
-    const files = [read(caFile, CA), read(certFile, CERT), read(keyFile, KEY)];
-    const contents = files.join("\0");
-    if (last?.contents === contents) return last.context;
-    // OpenSSL finds a boundary only on a line of its own, which concatenated files and byte-order marks prevent.
-    const [ca, cert, key] = files.map((text) => text?.replace(/\uFEFF?-----BEGIN /g, "\n-----BEGIN "));
-    if (ca) checkCertificates(ca, CA);
-    if (cert) checkCertificates(cert, CERT);
-    try {
-      // OpenSSL accepts a key of another type than the certificate's, and then presents no certificate.
-      if (cert && key && !new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))) {
-        throw new Error("the key does not match the certificate");
-      }
-      last = { contents, context: createSecureContext({ ca, cert, key }) };
-    } catch (cause) {
-      throw new InvalidArgumentError(`the TLS certificate or key is unusable: ${cause}`, { cause });
-    }
-    return last.context;
+/** The CAs and the key pair are reloaded separately, so that a half-replaced pair does not hide a new CA. */
+function tlsReloader({ caFile, certFile, keyFile }: TlsOptions, logger: Logger): () => SecureContext {
+  const readCa = () => ({ ca: read(caFile, CA) });
+  const readPair = () => ({ cert: read(certFile, CERT), key: read(keyFile, KEY) });
+  let loaded: PemFiles = { ...readCa(), ...readPair() };
+  let context = buildContext(loaded);
+  const apply = (part: PemFiles) => {
+    const files = { ...loaded, ...part };
+    if (isDeepStrictEqual(files, loaded)) return;
+    context = buildContext(files);
+    loaded = files;
   };
+  const reloadCa = reloader("the TLS files", () => apply(readCa()), logger);
+  const reloadPair = reloader("the TLS files", () => apply(readPair()), logger);
+  return () => {
+    reloadCa();
+    reloadPair();
+    return context;
+  };
+}
+
+function buildContext(files: PemFiles): SecureContext {
+  // OpenSSL finds a boundary only on a line of its own, which concatenated files and byte-order marks prevent.
+  const repair = (text?: string) => text?.replace(/\uFEFF?-----BEGIN /g, "\n-----BEGIN ");
+  const ca = repair(files.ca);
+  const cert = repair(files.cert);
+  const key = repair(files.key);
+  if (ca) checkCertificates(ca, CA);
+  if (cert) checkCertificates(cert, CERT);
+  try {
+    // OpenSSL checks this only for a key of the certificate's type.
+    if (cert && key && !new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))) {
+      throw new Error("the key does not match the certificate");
+    }
+    return createSecureContext({ ca, cert, key });
+  } catch (cause) {
+    throw new InvalidArgumentError(`the TLS certificate or key is unusable: ${cause}`, { cause });
+  }
 }
 
 /** Node.js would silently ignore an unreadable CA certificate, and all that follow it. */

@@ -95,15 +95,22 @@ impl ClientOptions {
     }
 
     fn read(&self) -> Result<Files, Error> {
+        Ok(Files { ca: self.read_ca()?, own: self.read_own()? })
+    }
+
+    fn read_ca(&self) -> Result<PemFile, Error> {
         let Some(ca) = &self.ca else {
             return Err(Error("TLS needs a CA bundle (--tls-ca or LOCKSTEP_TLS_CA)".to_owned()));
         };
-        let own = match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => Some((PemFile::read(cert)?, PemFile::read(key)?)),
-            (None, None) => None,
-            _ => return Err(Error("the TLS certificate and key must be set together".to_owned())),
-        };
-        Ok(Files { ca: PemFile::read(ca)?, own })
+        PemFile::read(ca)
+    }
+
+    fn read_own(&self) -> Result<Option<(PemFile, PemFile)>, Error> {
+        match (&self.cert, &self.key) {
+            (Some(cert), Some(key)) => Ok(Some((PemFile::read(cert)?, PemFile::read(key)?))),
+            (None, None) => Ok(None),
+            _ => Err(Error("the TLS certificate and key must be set together".to_owned())),
+        }
     }
 
     fn build(&self, files: &Files) -> Result<Arc<ClientConfig>, Error> {
@@ -162,12 +169,19 @@ impl ClientTls {
     ///
     /// # Errors
     ///
-    /// Fails if a file is unreadable or invalid. The previous files then stay in use.
+    /// Fails if a file is unreadable or invalid. The previous CAs, or the previous certificate and key, then
+    /// stay in use. They are independent, so that a half-replaced key pair does not hide a new CA.
     #[doc(hidden)]
     pub fn reload(&self) -> Result<(), Error> {
         let Ok(mut loaded) = self.0.files.try_lock() else { return Ok(()) };
         let Some(loaded) = &mut *loaded else { return Ok(()) };
-        let files = self.0.options.read()?;
+        let options = &self.0.options;
+        let ca = options.read_ca().and_then(|ca| self.apply(Files { ca, own: loaded.own.clone() }, loaded));
+        let own = options.read_own().and_then(|own| self.apply(Files { ca: loaded.ca.clone(), own }, loaded));
+        ca.and(own)
+    }
+
+    fn apply(&self, files: Files, loaded: &mut Files) -> Result<(), Error> {
         if files != *loaded {
             let config = self.0.options.build(&files)?;
             *self.0.config.lock().unwrap_or_else(PoisonError::into_inner) = config;

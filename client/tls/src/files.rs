@@ -32,7 +32,7 @@ pub(crate) fn read(path: &Path) -> Result<String, Error> {
 }
 
 /// A file's contents. Reloads compare these, because timestamps miss quick rewrites and swapped symlinks.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct PemFile {
     path: PathBuf,
     text: String,

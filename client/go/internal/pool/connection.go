@@ -68,7 +68,7 @@ func connect(l *lane) (*Connection, error) {
 
 func (c *Connection) handshake(ctx context.Context) error {
 	a := c.lane.address
-	config := a.pool.tls().Clone()
+	config := a.pool.tls()
 	config.ServerName = cmp.Or(config.ServerName, a.proxy.url.Hostname())
 	config.NextProtos = protocols()
 	stream := tls.Client(c.socket, config)

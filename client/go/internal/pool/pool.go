@@ -49,7 +49,7 @@ const (
 
 // Settings configure a [Pool].
 type Settings struct {
-	// TLS returns the configuration for a new connection.
+	// TLS returns the configuration for a new connection, which may modify it.
 	TLS func() *tls.Config
 	// SilenceMax is how long an address may be unresponsive before calls leave it.
 	SilenceMax time.Duration

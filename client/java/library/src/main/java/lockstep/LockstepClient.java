@@ -485,7 +485,7 @@ public final class LockstepClient implements AutoCloseable {
          * Enables TLS, and authenticates with a client certificate. The files are read again as for {@link #tlsCa}.
          *
          * @param certFile the PEM certificate, followed by any intermediates
-         * @param keyFile its unencrypted PKCS #8 key, as {@code lockstep cert} writes it
+         * @param keyFile its unencrypted PEM key, in the format PKCS #8, PKCS #1 or SEC 1
          * @return this builder
          */
         public Builder tlsCertificate(Path certFile, Path keyFile) {

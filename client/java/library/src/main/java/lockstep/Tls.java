@@ -5,24 +5,18 @@ import java.io.IOException;
 import java.net.Socket;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
-import java.security.KeyFactory;
 import java.security.KeyStore;
 import java.security.Principal;
 import java.security.PrivateKey;
-import java.security.PublicKey;
-import java.security.Signature;
 import java.security.cert.Certificate;
 import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
 import java.security.cert.X509Certificate;
-import java.security.interfaces.RSAKey;
-import java.security.spec.PKCS8EncodedKeySpec;
 import java.util.Arrays;
 import java.util.Base64;
 import java.util.Collection;
 import java.util.List;
 import java.util.Locale;
-import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import javax.net.ssl.KeyManager;
 import javax.net.ssl.SSLContext;
@@ -36,7 +30,6 @@ import lockstep.TlsFiles.Pem;
 
 /** Builds a TLS context from PEM files, runs handshakes, and explains their failures. */
 final class Tls {
-    private static final Pattern KEY = Pattern.compile("-----BEGIN PRIVATE KEY-----([^-]+)-----END");
     /** The type of a subject alternative name (RFC 5280). */
     private static final int DNS_NAME = 2;
     private static final String CERTIFICATE_START = "-----BEGIN CERTIFICATE-----";
@@ -114,30 +107,7 @@ final class Tls {
 
     private static KeyManager[] identity(Pem cert, Pem key) throws GeneralSecurityException {
         X509Certificate[] chain = certificates(cert);
-        Matcher pem = KEY.matcher(key.text());
-        Arguments.require(pem.find(),
-            key.path() + " has no unencrypted PKCS #8 key; convert it with `openssl pkcs8 -topk8 -nocrypt`");
-        var encoded = new PKCS8EncodedKeySpec(Base64.getMimeDecoder().decode(pem.group(1)));
-        PublicKey publicKey = chain[0].getPublicKey();
-        PrivateKey privateKey = KeyFactory.getInstance(publicKey.getAlgorithm()).generatePrivate(encoded);
-        Arguments.require(isPair(privateKey, publicKey), key.path() + " is not the key of " + cert.path());
-        return new KeyManager[] {new Identity(chain, privateKey)};
-    }
-
-    /** The JDK cannot derive an elliptic-curve public key, so this verifies a signature instead. */
-    private static boolean isPair(PrivateKey privateKey, PublicKey publicKey) throws GeneralSecurityException {
-        if (privateKey instanceof RSAKey first && publicKey instanceof RSAKey second) {
-            return first.getModulus().equals(second.getModulus());
-        }
-        String algorithm = publicKey.getAlgorithm();
-        Signature signature = Signature.getInstance(algorithm.equals("EC") ? "SHA256withECDSA" : algorithm);
-        byte[] message = {0};
-        signature.initSign(privateKey);
-        signature.update(message);
-        byte[] signed = signature.sign();
-        signature.initVerify(publicKey);
-        signature.update(message);
-        return signature.verify(signed);
+        return new KeyManager[] {new Identity(chain, PrivateKeys.parse(key, chain[0].getPublicKey()))};
     }
 
     /** Finds the blocks itself, because the JDK silently skips one that does not start its line. */

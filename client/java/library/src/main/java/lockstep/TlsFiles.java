@@ -14,6 +14,10 @@ import javax.net.ssl.SSLSocketFactory;
  * server, and keep the old client certificate.
  */
 final class TlsFiles implements Supplier<SSLSocketFactory> {
+    private static final String CA = "the CA bundle (LOCKSTEP_TLS_CA)";
+    private static final String CERT = "the client certificate (LOCKSTEP_TLS_CERT)";
+    private static final String KEY = "the client key (LOCKSTEP_TLS_KEY)";
+
     /** A file and its text. */
     record Pem(Path path, String text) {}
 
@@ -34,29 +38,32 @@ final class TlsFiles implements Supplier<SSLSocketFactory> {
         this.ca = ca;
         this.cert = cert;
         this.key = key;
-        mutex.run(this::load);
+        mutex.run(() -> apply(new Contents(read(CA, ca), read(CERT, cert), read(KEY, key))));
     }
 
     @Override
     public SSLSocketFactory get() {
         return mutex.get(() -> {
-            try {
-                load();
-                isBroken = false;
-            } catch (IllegalArgumentException error) {
-                Background.LOG.log(isBroken ? Level.DEBUG : Level.WARNING,
-                    "cannot reload the TLS files; using the previous ones: " + error.getMessage());
-                isBroken = true;
-            }
+            // These are independent, so that a half-replaced key pair does not hide a new CA.
+            boolean hasCa = reload(() -> new Contents(read(CA, ca), loaded.cert(), loaded.key()));
+            boolean hasPair = reload(() -> new Contents(loaded.ca(), read(CERT, cert), read(KEY, key)));
+            isBroken = !hasCa || !hasPair;
             return sockets;
         });
     }
 
-    private void load() {
-        var contents = new Contents(
-            read("the CA bundle (LOCKSTEP_TLS_CA)", ca),
-            read("the client certificate (LOCKSTEP_TLS_CERT)", cert),
-            read("the client key (LOCKSTEP_TLS_KEY)", key));
+    private boolean reload(Supplier<Contents> contents) {
+        try {
+            apply(contents.get());
+            return true;
+        } catch (IllegalArgumentException error) {
+            Background.LOG.log(isBroken ? Level.DEBUG : Level.WARNING,
+                "cannot reload the TLS files; using the previous ones: " + error.getMessage());
+            return false;
+        }
+    }
+
+    private void apply(Contents contents) {
         if (!contents.equals(loaded)) {
             sockets = Tls.context(contents.ca(), contents.cert(), contents.key()).getSocketFactory();
             loaded = contents;
