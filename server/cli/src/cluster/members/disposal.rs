@@ -141,7 +141,8 @@ impl Disposal {
             let advice = usage.reason_to_keep().unwrap_or_else(|| {
                 // Leaders that were rolled back do not know what they lack.
                 "no cell needs it, unless it has reported a log conflict; if it has not, \
-                 and no client lists it, stop it and delete its data directory"
+                 and no client lists it or uses its embedded proxy, stop it and delete its data \
+                 directory"
                     .to_owned()
             });
             format!("node {node}{place}: {advice}\n")
