@@ -9,6 +9,7 @@ pub(crate) mod client;
 pub(crate) mod config;
 pub(crate) mod discovery;
 pub(crate) mod election;
+mod grace;
 pub(crate) mod guard;
 pub(crate) mod hold;
 pub(crate) mod lease;

@@ -1,12 +1,10 @@
 //! Explains why a lock is not granted.
 
-use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use lockstep_client_core::{LockInfo, Time};
-use lockstep_wire::policy::namespace_of;
+use lockstep_client_core::LockInfo;
 
 use crate::api::client::Client;
 use crate::api::shutdown::unless;
@@ -18,26 +16,6 @@ pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) const OVERRUN_MS: u64 = 250;
 /// A wait that one of the client's own holds has blocked for this long may be a deadlock.
 const OWN_HOLD_WARNING_DELAY: Duration = Duration::from_secs(10);
-/// How often failed tries check a namespace for a post-restore grace period.
-const GRACE_CHECK_INTERVAL_MS: u64 = 60_000;
-
-/// The namespaces that were checked for a grace period in the current interval.
-#[derive(Debug, Default)]
-pub(crate) struct GraceChecks {
-    namespaces: BTreeSet<String>,
-    interval_end: Time,
-}
-
-impl GraceChecks {
-    /// Returns `true` once per interval for the namespace of the lock `name`.
-    fn take_turn(&mut self, name: &str, now: Time) -> bool {
-        if now >= self.interval_end {
-            self.interval_end = now.plus_ms(GRACE_CHECK_INTERVAL_MS);
-            self.namespaces.clear();
-        }
-        self.namespaces.insert(namespace_of(name).to_owned())
-    }
-}
 
 /// Returns how long an acquire may take to name the holder.
 pub(crate) fn read_timeout(has_time_limit: bool) -> Duration {
@@ -93,21 +71,5 @@ impl Client {
             }
         }
         acquire.await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn namespace_is_checked_once_per_interval() {
-        let mut checks = GraceChecks::default();
-        let start = Time(1);
-        assert!(checks.take_turn("/ls/shop/a", start));
-        assert!(checks.take_turn("/ls/billing/a", start));
-        assert!(!checks.take_turn("/ls/shop/b", start.plus_ms(GRACE_CHECK_INTERVAL_MS - 1)));
-        assert!(checks.take_turn("/ls/shop/b", start.plus_ms(GRACE_CHECK_INTERVAL_MS)));
-        assert_eq!(checks.namespaces.len(), 1);
     }
 }

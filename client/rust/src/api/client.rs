@@ -12,10 +12,10 @@ use lockstep_wire::{CellId, ClusterId, Name, NamespaceHash, Nonce, routing_name}
 use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::api::backoff::{BACKOFF_MAX, Redirects};
-use crate::api::busy::GraceChecks;
 use crate::api::claim::Owners;
 use crate::api::config::{Config, call_timeout_ms, is_endpoint, ttl_ms};
 use crate::api::discovery::Finder;
+use crate::api::grace::GraceChecks;
 use crate::api::name::parse_name;
 use crate::api::own_holds::OwnHolds;
 use crate::api::session::Session;
