@@ -40,9 +40,10 @@ export class Credentials {
     if (Boolean(certFile) !== Boolean(keyFile)) throw new InvalidArgumentError(`set both ${CERT} and ${KEY}`);
     this.hasTlsFiles = Boolean(caFile || certFile);
     this.#loadTls = tlsReloader({ caFile, certFile, keyFile }, logger);
-    this.#loadToken = reloader("the token file", tokenLoader(options, env), logger);
+    const loadToken = tokenLoader(options, env);
+    this.token = loadToken();
+    this.#loadToken = reloader("the token file", loadToken, logger, this.token);
     this.secureContext = this.#loadTls();
-    this.token = this.#loadToken();
   }
 
   /** Reads the files again, unless it just has. */
@@ -60,11 +61,11 @@ export class Credentials {
 }
 
 /**
- * Calls `load`, which may throw. The result calls it again, but keeps the previous value after a failure. In a
+ * Returns a function that calls `load`, but keeps the previous value after a failure. In a
  * rotation, a file may be missing or incomplete for a moment, or the certificate may not match the key.
  */
-function reloader<T>(what: string, load: () => T, logger: Logger): () => T {
-  let value = load();
+function reloader<T>(what: string, load: () => T, logger: Logger, initial: T): () => T {
+  let value = initial;
   let isBroken = false;
   return () => {
     try {
@@ -104,8 +105,8 @@ function tlsReloader({ caFile, certFile, keyFile }: TlsOptions, logger: Logger):
     context = buildContext(files);
     loaded = files;
   };
-  const reloadCa = reloader("the TLS files", () => apply(readCa()), logger);
-  const reloadPair = reloader("the TLS files", () => apply(readPair()), logger);
+  const reloadCa = reloader("the TLS files", () => apply(readCa()), logger, undefined);
+  const reloadPair = reloader("the TLS files", () => apply(readPair()), logger, undefined);
   return () => {
     reloadCa();
     reloadPair();

@@ -1,6 +1,7 @@
 //! TLS and tokens against a real, secured node: bursts, rotations and wrong settings.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import * as http2 from "node:http2";
@@ -136,6 +137,11 @@ test("a replaced client certificate is used for the next calls", async (t) => {
   await assert.rejects(client.acquire("/ls/shop/certificate"), /client role/);
   install("shop");
   await client.acquire("/ls/shop/certificate");
+});
+
+test("a TLS file may be a pipe, which can be read only once", () => {
+  const code = 'new (require("lockstep-client").Client)({ env: {}, tls: { caFile: process.argv[1] } })';
+  execFileSync("bash", ["-c", '"$0" -e "$1" <(cat "$2")', process.execPath, code, path("certs/ca.crt")]);
 });
 
 test("a CA bundle with an unreadable certificate is rejected", (t) => {
