@@ -14,10 +14,13 @@ use lockstep_wire::{
 use super::durability::Deferred;
 use super::{Raft, RaftEvent, Role};
 use crate::members::Membership;
-use crate::{Effect, Effects, Lane, RecordHead, RecordKind, Report, SnapshotRead, Time};
+use crate::{Effect, Effects, Lane, RecordHead, RecordKind, Report, SnapshotRead, Span, Time};
 
 /// Maximum number of unacknowledged chunks.
 const WINDOW: u32 = 8;
+/// The longest timeout of a transfer, in maximum election timeouts. It bounds how long a silent follower
+/// delays another one.
+const TIMEOUT_FACTOR_MAX: u32 = 16;
 /// Exclusive bound on log indexes: a fencing token has 48 bits for the index.
 const INDEX_LIMIT: u64 = 1 << 48;
 
@@ -42,24 +45,19 @@ impl SnapshotTransfer {
         self.to
     }
 
+    fn window(&self) -> u32 {
+        if self.has_response { WINDOW } else { 1 }
+    }
+
     fn can_send(&self) -> bool {
-        let window = if self.has_response { WINDOW } else { 1 };
-        !self.is_reading && !self.is_last_sent && self.next < self.acknowledged.saturating_add(window)
+        !self.is_reading && !self.is_last_sent && self.next < self.acknowledged.saturating_add(self.window())
     }
 }
 
 impl Raft {
     /// Starts or advances a snapshot transfer to a follower that needs one.
     pub(super) fn send_snapshots(&mut self, now: Time, fx: &mut Effects) {
-        let election_max = self.config.election_max;
-        if self
-            .leadership
-            .snapshot_transfer
-            .is_some_and(|transfer| now.since(transfer.last_contact) > election_max)
-        {
-            // Timed out. Serve other followers first; this one can resume later.
-            self.leadership.snapshot_transfer = None;
-        }
+        self.end_overdue_snapshot_transfer(now);
         if self.leadership.snapshot_transfer.is_none() {
             self.start_snapshot_transfer(now);
         }
@@ -70,6 +68,22 @@ impl Raft {
             let snapshot = transfer.snapshot;
             let chunk = transfer.next;
             fx.push(Effect::ReadSnapshot { snapshot, chunk });
+        }
+    }
+
+    /// Ends a transfer whose follower is silent, so that other followers are served first. It can resume
+    /// later, but then resends its window. The timeout therefore grows with the window, and doubles each time.
+    fn end_overdue_snapshot_transfer(&mut self, now: Time) {
+        let Some(transfer) = self.leadership.snapshot_transfer else { return };
+        let Some(peer_index) = self.find_peer(transfer.to) else {
+            return self.cancel_snapshot_transfer(transfer.to);
+        };
+        let timeouts = &mut self.peers[peer_index].progress.snapshot_timeouts;
+        let backoff = 2_u32.saturating_pow(*timeouts);
+        let factor = backoff.saturating_mul(transfer.window()).min(TIMEOUT_FACTOR_MAX);
+        if now.since(transfer.last_contact) > Span(self.config.election_max.0 * u64::from(factor)) {
+            *timeouts = timeouts.saturating_add(1);
+            self.leadership.snapshot_transfer = None;
         }
     }
 

@@ -28,10 +28,12 @@ pub(super) struct Progress {
     pub(super) declines_leadership: bool,
     /// As last reported in this term.
     pub(super) candidacy: Candidacy,
-    /// The start of its current period of health. Probing ends it, however briefly it lasts.
+    /// The start of its current period of health. Probing or a timeout ends it, however briefly it lasts.
     pub(super) healthy_since: Option<Time>,
     /// Earliest time for the next snapshot attempt.
     pub(super) snapshot_retry_at: Time,
+    /// The transfers that have timed out since it last installed a snapshot.
+    pub(super) snapshot_timeouts: u32,
     /// The minimum index that the snapshot must cover.
     pub(super) snapshot_index_min: LogIndex,
     pub(super) last_snapshot_sent: Option<SnapshotId>,
@@ -45,6 +47,8 @@ pub(super) struct Progress {
     lacks_state: bool,
     /// The match point is unknown, so only one message is sent at a time.
     is_probing: bool,
+    /// An acknowledgement has timed out, and none has shown progress since.
+    is_overdue: bool,
     /// When the wait for the next acknowledgement started.
     waiting_since: Option<Time>,
     in_flight: VecDeque<(LogIndex, usize)>,
@@ -65,6 +69,7 @@ impl Progress {
         self.declines_leadership = false;
         self.candidacy = Candidacy::default();
         self.snapshot_retry_at = now;
+        self.snapshot_timeouts = 0;
         self.snapshot_index_min = LogIndex(0);
         self.last_snapshot_sent = None;
         self.needs_snapshot = false;
@@ -110,6 +115,7 @@ impl Progress {
             return;
         }
         self.lacks_state = false;
+        self.snapshot_timeouts = 0;
         self.snapshot_index_min = LogIndex(0);
         self.last_snapshot_sent = None;
         if std::mem::take(&mut self.needs_snapshot) {
@@ -130,10 +136,21 @@ impl Progress {
         }
     }
 
-    pub(super) fn probe_if_overdue(&mut self, now: Time, timeout: Span) {
-        if self.waiting_since.is_some_and(|since| now.since(since) > timeout) {
-            self.probe();
+    /// Returns whether the wait for an acknowledgement has timed out, and restarts it if so. The messages in
+    /// flight do not count as lost, because a slow link may still have them queued.
+    pub(super) fn poll_timeout(&mut self, now: Time, timeout: Span) -> bool {
+        let has_timed_out = self.waiting_since.is_some_and(|since| now.since(since) > timeout);
+        if has_timed_out {
+            self.waiting_since = Some(now);
+            self.is_overdue = true;
+            self.healthy_since = None;
         }
+        has_timed_out
+    }
+
+    /// Whether its match point is known, and it acknowledges entries in time.
+    pub(super) fn is_keeping_up(&self) -> bool {
+        !self.is_probing && !self.is_overdue
     }
 
     pub(super) fn is_probing(&self) -> bool {
@@ -182,8 +199,10 @@ impl Progress {
         }
         if self.in_flight.is_empty() {
             self.waiting_since = None;
+            self.is_overdue = false;
         } else if has_advanced {
             self.waiting_since = Some(now);
+            self.is_overdue = false;
         }
         has_advanced
     }
@@ -234,12 +253,15 @@ mod tests {
     }
 
     #[test]
-    fn ack_timeout_restarts_probing_at_match_index() {
+    fn only_a_conflict_rewinds_after_a_timeout() {
         let mut progress = replicating(5);
         progress.on_sent(LogIndex(8), 60, Time(10));
-        progress.probe_if_overdue(Time(20), Span(10));
-        assert!(!progress.is_probing());
-        progress.probe_if_overdue(Time(21), Span(10));
+        assert!(!progress.poll_timeout(Time(20), Span(10)));
+        assert!(progress.poll_timeout(Time(21), Span(10)));
+        assert!(!progress.poll_timeout(Time(31), Span(10)));
+        assert!(!progress.is_keeping_up() && !progress.can_send(60));
+        assert_eq!(progress.next, LogIndex(9));
+        progress.on_conflict(LogIndex(8), LogIndex(6));
         assert!(progress.is_probing());
         assert_eq!(progress.next, LogIndex(6));
     }

@@ -138,7 +138,7 @@ impl Raft {
             && now.since(progress.last_contact) <= self.config.election_min
             && progress.matched.0 + LAG_MAX >= self.log.last_index().0
             // Heartbeats bypass the disk, so a slow or hung disk shows only as unacknowledged entries.
-            && !progress.is_probing()
+            && progress.is_keeping_up()
             && !self.is_member_stalled(*node)
             && !progress.waits_for_snapshot()
             && !progress.is_low_on_space

@@ -262,9 +262,11 @@ impl Raft {
             if !self.replicates_to(peer_index) {
                 continue;
             }
-            self.peers[peer_index].progress.probe_if_overdue(now, self.config.election_min);
             if self.log.term_at(self.peers[peer_index].progress.next.prev()).is_none() {
                 self.peers[peer_index].progress.require_snapshot();
+            }
+            if self.peers[peer_index].progress.poll_timeout(now, self.config.election_min) {
+                self.send_empty_append(peer_index, fx);
             }
             while self.peers[peer_index].progress.can_send(self.config.inflight_bytes_max) {
                 let next = self.peers[peer_index].progress.next;
@@ -286,6 +288,14 @@ impl Raft {
         }
         self.read_uncached_entries(fx);
         self.send_snapshots(now, fx);
+    }
+
+    /// Asks an overdue follower whether it has the entry before `next`. The message queues behind the entries
+    /// in flight, so the follower reports a conflict only if some were lost.
+    fn send_empty_append(&self, peer_index: usize, fx: &mut Effects) {
+        let peer = &self.peers[peer_index];
+        let frame = self.encode_rows(peer.progress.next.prev(), &[], fx);
+        fx.push(Effect::Send { to: peer.node, lane: Lane::Bulk, frame });
     }
 
     /// Encodes the entries from `next` on, or an empty probe if they are not cached.

@@ -14,4 +14,5 @@ mod quarantine;
 mod rebalance;
 mod replication;
 mod safety;
+mod slow_links;
 mod trace;

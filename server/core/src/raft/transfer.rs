@@ -92,7 +92,7 @@ impl Raft {
     /// preferences if this leader is stopping or low on space.
     pub fn successor(&self, now: Time) -> Option<NodeId> {
         let is_caught_up = |progress: &Progress| {
-            !progress.is_probing() && progress.matched.0 + LAG_MAX >= self.log.last_index().0
+            progress.is_keeping_up() && progress.matched.0 + LAG_MAX >= self.log.last_index().0
         };
         let must_transfer = self.stop.is_some() || self.is_low_on_space;
         let ranked = self.transfer_candidates(now).map(|peer| {

@@ -12,6 +12,7 @@ mod network;
 mod one_fault;
 mod short;
 mod silence;
+mod slow_links;
 #[path = "../support/lib.rs"]
 #[allow(dead_code, reason = "the `processes` target detects unused helpers")]
 mod support;

@@ -87,6 +87,20 @@ impl Network {
         }
     }
 
+    /// Limits the traffic to a site, with parameters of `tc`'s token bucket filter.
+    pub(super) fn limit_downlink(&self, site: usize, limits: &str) {
+        let arguments = format!("qdisc add dev v{} root tbf {limits}", site + 1);
+        run_tool(&self.switch, "tc", &arguments).expect("the rate is limited");
+    }
+
+    /// The bytes that a site has received, including packet headers.
+    pub(super) fn received_bytes(&self, site: usize) -> u64 {
+        let table = self.run_at(site, || std::fs::read_to_string("/proc/thread-self/net/dev"));
+        let table = table.expect("the counters can be read");
+        let (_, counters) = table.split_once("eth0:").expect("the site has an interface");
+        counters.split_whitespace().next().and_then(|bytes| bytes.parse().ok()).expect("a number")
+    }
+
     /// Removes all nftables rules.
     pub(super) fn repair(&self) {
         for namespace in self.namespaces() {

@@ -261,6 +261,44 @@ fn install_resumes_after_reconnect() {
 }
 
 #[test]
+fn slow_install_resends_few_chunks() {
+    let mut fixture = fixture();
+    let snapshot = leave_behind(&mut fixture, 100);
+    let Fixture { mut harness, leader, follower, .. } = fixture;
+    let chunks = harness.snapshot_bytes(leader, snapshot).len().div_ceil(SNAPSHOT_CHUNK_BYTES_MAX);
+    harness.hold_snapshots(follower);
+    harness.start(follower);
+    for _ in 0..chunks {
+        harness.advance(2_500);
+        assert!(harness.release_chunk(follower));
+    }
+    assert_eq!(harness.snapshots(follower), [snapshot]);
+    // A timeout before the first reply or after the last chunk repeats only the first chunk.
+    assert!(harness.chunks_sent() <= chunks + 3, "{} chunks instead of {chunks}", harness.chunks_sent());
+}
+
+#[test]
+fn silent_follower_cannot_keep_the_transfer() {
+    let mut harness = Harness::uncached(5);
+    let leader = harness.leader();
+    let silent = harness.follower();
+    let waiting = (1..=5).find(|node| ![leader, silent].contains(node)).unwrap();
+    harness.crash(silent);
+    harness.crash(waiting);
+    let client = harness.connect(leader);
+    grow(&mut harness, client, 10..15);
+    harness.take_snapshot(leader);
+    harness.recycle(leader, harness.snapshots(leader)[0].index);
+    harness.bulk_cut_to = Some(silent);
+    harness.start(silent);
+    harness.advance(70_000);
+    harness.start(waiting);
+    harness.advance_until(17_000, |harness| !harness.snapshots(waiting).is_empty());
+    harness.bulk_cut_to = None;
+    harness.advance_until(17_000, |harness| !harness.snapshots(silent).is_empty());
+}
+
+#[test]
 fn install_resumes_after_failover() {
     let mut fixture = fixture();
     let snapshot = leave_behind(&mut fixture, 60);

@@ -15,8 +15,9 @@ use lockstep_wire::{BootstrapId, CellId, FeatureLevel, Levels, LogIndex, NodeId,
 use super::super::{Raft, RaftConfig, RaftEvent, Restored, Urgency};
 use super::member::{Disk, Member};
 use super::oracle::Oracle;
+use super::slow_links::BulkLane;
 use super::trace::{describe, describe_heartbeat, describe_record};
-use crate::{AppendId, Effect, Effects, LogRead, RecordKind, Report, Span, Time};
+use crate::{AppendId, Effect, Effects, Lane, LogRead, RecordKind, Report, Span, Time};
 
 pub(super) const CELL: CellId = CellId(7);
 pub(super) const SECOND: Span = Span::from_ms(1_000);
@@ -65,8 +66,11 @@ pub(super) struct Cluster {
     pub(super) faults: Faults,
     /// The delay of every message, unless there are `faults`.
     pub(super) latency: Span,
+    /// The lanes with limited bandwidth, by receiver.
+    pub(super) slow_lanes: BTreeMap<NodeId, BulkLane>,
     pub(super) rng: Rng,
     pub(super) cache_bytes_max: usize,
+    pub(super) inflight_bytes_max: usize,
     pub(super) rebalance_delay: Span,
     /// Directed `(from, to)` pairs that drop all packets.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
@@ -92,11 +96,13 @@ impl Cluster {
             faults: Faults::default(),
             rng: Rng::new(seed + 1),
             cache_bytes_max: 1 << 20,
+            inflight_bytes_max: 64 << 10,
             rebalance_delay: Span(0),
             cut: BTreeSet::new(),
             muted: BTreeSet::new(),
             trace: None,
             latency: LATENCY,
+            slow_lanes: BTreeMap::new(),
             trace_heartbeats: false,
             queue: BTreeMap::new(),
             sequence: 0,
@@ -149,6 +155,7 @@ impl Cluster {
         let seed = self.rng.below(u64::MAX);
         let now = self.now;
         let cache_bytes_max = self.cache_bytes_max;
+        let inflight_bytes_max = self.inflight_bytes_max;
         let rebalance_delay = self.rebalance_delay;
         let member = self.member(node.0);
         assert!(member.raft.is_none());
@@ -172,7 +179,7 @@ impl Cluster {
             // The payloads are arbitrary text.
             levels: Levels { max: FeatureLevel(u16::MAX), ..Levels::RELEASED },
             cache_bytes_max,
-            inflight_bytes_max: 64 * 1024,
+            inflight_bytes_max,
             round_interval: Span::from_ms(3),
             rebalance_delay,
             leader_priority: member.leader_priority,
@@ -538,7 +545,7 @@ impl Cluster {
                     self.schedule(done_at.since(self.now), event);
                 }
             }
-            Effect::Send { to, lane: _, frame } => self.send(node, *to, &bytes[frame.clone()]),
+            Effect::Send { to, lane, frame } => self.send(node, *to, *lane, &bytes[frame.clone()]),
             Effect::Relay { .. } => panic!("Raft relays nothing"),
             Effect::Heartbeat { to, heartbeat } => {
                 if self.trace_heartbeats {
@@ -591,7 +598,7 @@ impl Cluster {
         }
     }
 
-    fn send(&mut self, from: NodeId, to: NodeId, frame: &[u8]) {
+    fn send(&mut self, from: NodeId, to: NodeId, lane: Lane, frame: &[u8]) {
         let mut assembler = Assembler::default();
         let mut input = frame;
         let read = assembler.next(&mut input, PEER_FRAME_BYTES_MAX).unwrap().unwrap();
@@ -602,8 +609,10 @@ impl Cluster {
             return;
         }
         let Some(link) = self.link(from, to) else { return };
+        let slow_lane = self.slow_lanes.get_mut(&to).filter(|_| lane == Lane::Bulk);
+        let queued = slow_lane.map_or(Span(0), |lane| lane.enqueue(frame.len(), self.now));
         for span in self.delivery_delays() {
-            self.schedule(span, Event::Frame { from, to, link, bytes: frame.to_vec() });
+            self.schedule(Span(queued.0 + span.0), Event::Frame { from, to, link, bytes: frame.to_vec() });
         }
     }
 

@@ -67,7 +67,7 @@ fn conflicting_suffix_is_truncated_and_replaced() {
     expect![[r#"
         595.0  1>2  hello bootstrapped
         595.0  1>2  append term 1 after 1@1: 2..3, committed 1
-        595.0  1>3  append term 1 after 1@1: 2..3, committed 1
+        595.0  1>3  append term 1 after 3@1: nothing, committed 1
         595.0  2>1  hello bootstrapped
         595.0  2>1  append term 2 after 1@1: 2..3, committed 3
         595.2  1    stepped down in term 1: another member has a higher term
