@@ -19,7 +19,7 @@ use crate::effect::{AuditEvent, AuditOutcome, ConnectionId, Effect, Effects, Rep
 use crate::hello::HelloRejection;
 
 use authentication::{Credentials, ON_DENY_LIST};
-use authorization::{Decision, Denial, OUT_OF_DATE};
+use authorization::{Decision, Denial};
 use state::Authorizer;
 
 impl Cell {
@@ -29,6 +29,7 @@ impl Cell {
             table: &self.table,
             is_serving: self.leader_state.is_serving(),
             is_fresh: self.watches.is_fresh(),
+            has_leader: self.raft.leader().is_some(),
         }
     }
 
@@ -97,7 +98,7 @@ impl Cell {
     pub(crate) fn authorize(&self, call: Call, request: &Request<'_>, fx: &mut Effects) -> bool {
         match self.authorizer().decide(call.subject, request, || self.is_replay(call, request)) {
             Decision::Allow => return true,
-            Decision::Defer => self.reject_overloaded(call, OUT_OF_DATE, fx),
+            Decision::Defer => self.reject_overloaded(call, self.authorizer().deferral_reason(), fx),
             Decision::Deny(need) => self.deny_or_defer(call, need, fx),
         }
         false
@@ -119,7 +120,7 @@ impl Cell {
     /// Rejects a call, naming the missing permission. If a newer policy may grant it, asks for a retry.
     pub(crate) fn deny_or_defer(&self, call: Call, need: Need<'_>, fx: &mut Effects) {
         if !self.authorizer().is_policy_current() {
-            return self.reject_overloaded(call, OUT_OF_DATE, fx);
+            return self.reject_overloaded(call, self.authorizer().deferral_reason(), fx);
         }
         self.deny(call, need, fx);
     }

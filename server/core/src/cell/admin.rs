@@ -13,7 +13,6 @@ use lockstep_wire::{Epoch, FeatureLevel, Incarnation, MemberChange, NodeId, Stat
 
 use super::Cell;
 use super::access::authentication::ON_DENY_LIST;
-use super::access::authorization::OUT_OF_DATE;
 use super::admission::backlog::WriteBacklog;
 use super::calls::{Call, Proposed};
 use super::reads::query::Query;
@@ -172,7 +171,8 @@ impl Cell {
         if self.authorizer().is_policy_pending()
             || (denial.is_some() && !self.authorizer().is_policy_current())
         {
-            return self.transfers.reject(requester, Status::NoQuorum, OUT_OF_DATE, fx);
+            let reason = self.authorizer().deferral_reason();
+            return self.transfers.reject(requester, Status::NoQuorum, reason, fx);
         }
         let (outcome, detail) = if let Some(detail) = denial {
             self.transfers.reject(requester, Status::Denied, &detail, fx);

@@ -12,7 +12,6 @@ use lockstep_wire::{Rows, Status, mutant};
 
 use super::Cell;
 use super::access::authentication::{Authority, Via};
-use super::access::authorization::OUT_OF_DATE;
 use super::admission::backlog::WriteBacklog;
 use super::calls::Call;
 use super::reads::query::{PendingRenewal, Query};
@@ -66,11 +65,13 @@ impl Cell {
         }
         let subject = self.authorizer().identify_relayed(call.connection, proxied.caller);
         // A follower may lack the first policy, under which the leader has already accepted this watcher.
-        if matches!(request, Request::Watch(it) if it.at_least > self.table.revision())
-            && self.table.policy().is_none()
-            && (subject.is_err() || matches!(proxied.caller, Identity::Token(..)))
-        {
-            return self.reject_overloaded(call, OUT_OF_DATE, fx);
+        let is_behind_watcher = matches!(request, Request::Watch(it) if it.at_least > self.table.revision());
+        let must_wait = match subject {
+            Ok(_) => is_behind_watcher && matches!(proxied.caller, Identity::Token(..)),
+            Err(_) => is_behind_watcher || !self.authorizer().is_policy_current(),
+        };
+        if must_wait && self.table.policy().is_none() {
+            return self.reject_overloaded(call, self.authorizer().deferral_reason(), fx);
         }
         let call = match subject {
             Ok(subject) => Call { subject, ..call },
@@ -128,7 +129,7 @@ impl Cell {
     ) {
         // A previous leader may already have confirmed the policy.
         if self.authorizer().is_policy_pending() && !self.leader_state.is_serving() {
-            return self.reject_overloaded(call, OUT_OF_DATE, fx);
+            return self.reject_overloaded(call, self.authorizer().deferral_reason(), fx);
         }
         let Some(round) = self.raft.request_round(Urgency::Paced) else {
             return self.reject_not_leader(call, fx);

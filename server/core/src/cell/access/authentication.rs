@@ -254,8 +254,7 @@ impl<'a> Authorizer<'a> {
         if self.is_policy_current() {
             return reject(&reason);
         }
-        let detail = format!("{reason}, but this node may be out of date");
-        Err(HelloRejection { status: Status::NoQuorum, detail })
+        Err(HelloRejection { status: Status::NoQuorum, detail: self.deferral_reason().to_owned() })
     }
 
     /// Checks a Hello with the proxy role.
@@ -267,7 +266,12 @@ impl<'a> Authorizer<'a> {
                 return Err(HelloRejection { status: Status::Unauthenticated, detail });
             }
             _ => {
-                let explain = |it| HelloRejection { detail: PLAINTEXT_PROXY.to_owned(), ..it };
+                let explain = |mut rejection: HelloRejection| {
+                    if rejection.status == Status::Unauthenticated {
+                        rejection.detail = PLAINTEXT_PROXY.to_owned();
+                    }
+                    rejection
+                };
                 self.authenticate(transport, b"").map_err(explain)?;
                 (if transport.is_remote() { Trust::Remote } else { Trust::Loopback }, ANONYMOUS)
             }

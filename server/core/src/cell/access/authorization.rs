@@ -20,8 +20,6 @@ use crate::cell::admin::transfer::describe_target;
 use crate::cell::calls::Call;
 use crate::table::{Response, SessionRef};
 
-pub(crate) const OUT_OF_DATE: &str = "this node is waiting for the latest policy";
-
 /// Whether a request may proceed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Decision<'a> {

@@ -105,6 +105,7 @@ pub(crate) struct Authorizer<'a> {
     pub(super) is_serving: bool,
     /// Whether this replica has recently applied everything that the leader committed.
     pub(super) is_fresh: bool,
+    pub(super) has_leader: bool,
 }
 
 impl Authorizer<'_> {
@@ -116,5 +117,14 @@ impl Authorizer<'_> {
     /// Whether this replica is sufficiently up to date for a denial to be final.
     pub(crate) fn is_policy_current(&self) -> bool {
         !self.is_policy_pending() && (self.is_serving || self.is_fresh)
+    }
+
+    /// Explains why a caller must retry while the policy is not current.
+    pub(crate) fn deferral_reason(&self) -> &'static str {
+        if self.has_leader {
+            "this node is waiting for the latest policy"
+        } else {
+            "no known leader, so this node cannot check the credentials yet"
+        }
     }
 }

@@ -70,6 +70,35 @@ impl Harness {
 }
 
 #[test]
+fn restarted_replica_without_a_leader_asks_for_a_retry() {
+    for has_logged_policy in [true, false] {
+        let mut harness = Harness::serving(3);
+        let node = harness.follower();
+        if !has_logged_policy {
+            harness.isolate(node);
+        }
+        harness.apply_policy(&tenants());
+        harness.crash(node);
+        harness.isolate(node);
+        harness.start(node);
+        let cell = harness.cell(node);
+        let mut rejections = vec![cell.authenticate(&transport("tls"), SHOP.as_bytes()).unwrap_err()];
+        if has_logged_policy {
+            rejections.push(cell.authenticate_proxy(&transport("127.0.0.1:1")).unwrap_err());
+        }
+        for rejection in rejections {
+            assert_eq!(rejection.status, Status::NoQuorum);
+            assert!(rejection.detail.starts_with("no known leader"), "{}", rejection.detail);
+        }
+        let caller = cell.authenticate_proxy(&transport("proxy:a")).unwrap();
+        let connection = harness.connect(node);
+        harness.step(node, Input::Connected { connection, caller: &caller });
+        let reply = harness.relay(connection, SHOP, 0, watch("/ls/shop"));
+        assert!(reply.starts_with("OVERLOADED"), "{reply}");
+    }
+}
+
+#[test]
 fn a_connection_relays_only_the_identities_that_it_can_vouch_for() {
     let mut secured = tenants();
     grant(&mut secured, "cert:pay", "shop", Permission::Read);
