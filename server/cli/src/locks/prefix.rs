@@ -6,13 +6,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use lockstep_client::admin::{Listing, LockSummary, PageRows};
 use lockstep_client::{Client, DelayInfo, Error, SessionName};
 use lockstep_inspect::text::pluralize;
+use lockstep_inspect::timestamp::{format_duration, rfc3339};
 use lockstep_wire::{RequestId, routing_name};
 use serde_json::json;
 
@@ -24,6 +25,8 @@ const REQUESTS_IN_FLIGHT: usize = 128;
 /// Per principal and kind of hold.
 const PATTERNS_MAX: usize = 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// A grant that is younger than this suggests that its application is still running.
+const RECENT_GRANT: Duration = Duration::from_secs(600);
 
 #[derive(Args, Debug)]
 pub(super) struct PrefixArgs {
@@ -70,7 +73,7 @@ struct Target {
 }
 
 enum Record {
-    Hold { session: SessionName, acquire_id: RequestId, client_id: String, principal: String },
+    Hold { session: SessionName, acquire_id: RequestId, client_id: String, principal: String, since_ms: u64 },
     Delay(DelayInfo),
 }
 
@@ -93,6 +96,8 @@ pub(super) async fn run(client: &Client, args: &PrefixArgs, kind: Kind, is_json:
     let total = kind.count(targets.len());
     print_stderr(&format!("found {total} whose lock name starts with {}", escape(prefix)));
     summarize(&targets, prefix).iter().for_each(|line| print_stderr(line));
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    describe_grant_times(&targets, now).iter().for_each(|line| print_stderr(line));
     let mut ended = 0;
     let code = if targets.is_empty() {
         exit::STALE
@@ -140,6 +145,7 @@ async fn targets_of(client: &Client, lock: LockSummary, kind: Kind) -> Result<Ve
                 acquire_id: RequestId::LEASE,
                 client_id: lock.client_id,
                 principal: lock.principal,
+                since_ms: lock.since_ms,
             }]
         }
         Kind::Hold if lock.holders > 0 => {
@@ -148,6 +154,7 @@ async fn targets_of(client: &Client, lock: LockSummary, kind: Kind) -> Result<Ve
                 acquire_id: hold.acquire_id,
                 client_id: hold.client_id,
                 principal: hold.principal,
+                since_ms: hold.since_ms,
             });
             holds.collect()
         }
@@ -188,6 +195,30 @@ fn summarize(targets: &[Target], prefix: &str) -> Vec<String> {
             let rest = patterns.len() - PATTERNS_MAX;
             lines.push(format!("    and {rest} other kinds of names; check them with `lockstep list`"));
         }
+    }
+    lines
+}
+
+/// Shows the oldest and the newest grant, and warns of recent ones. `now` is the time since the Unix epoch.
+fn describe_grant_times(targets: &[Target], now: Duration) -> Vec<String> {
+    let times = targets.iter().filter_map(|target| match target.record {
+        Record::Hold { since_ms: 0, .. } | Record::Delay(_) => None,
+        Record::Hold { since_ms, .. } => Some(since_ms),
+    });
+    let Some(oldest) = times.clone().min() else { return Vec::new() };
+    let newest = times.clone().fold(oldest, u64::max);
+    // A grant seems to be in the future if the leader's clock is ahead.
+    let age = |ms| now.saturating_sub(Duration::from_millis(ms));
+    let describe = |ms| format!("{} ago ({})", format_duration(age(ms)), rfc3339(ms));
+    let mut lines = vec![format!("oldest grant: {}; newest: {}", describe(oldest), describe(newest))];
+    let recent = times.filter(|ms| age(*ms) < RECENT_GRANT).count();
+    if recent > 0 {
+        lines.push(format!(
+            "warning: {} began in the last {}, so the application may still be running. Revoking a hold \
+             that is in use can give its lock two holders. Stop every instance first, including fixed ones",
+            Kind::Hold.count(recent),
+            format_duration(RECENT_GRANT)
+        ));
     }
     lines
 }
@@ -260,6 +291,7 @@ mod tests {
                 acquire_id,
                 client_id: client_id.to_owned(),
                 principal: principal.to_owned(),
+                since_ms: 0,
             },
         };
         let leak = |job| hold(&format!("job-{job:x}"), RequestId::LEASE, &format!("pod-{job}"), "cert:b2b");
@@ -274,6 +306,28 @@ mod tests {
             "    1 like /ls/b2b/nightly (cron)",
         ];
         assert_eq!(summarize(&targets, "/ls/b2b/"), expected);
+    }
+
+    #[test]
+    fn only_recent_or_future_grants_cause_a_warning() {
+        let targets = [0, 60_000, 3_600_000].map(|since_ms| Target {
+            name: String::new(),
+            record: Record::Hold {
+                session: SessionName::default(),
+                acquire_id: RequestId::LEASE,
+                client_id: String::new(),
+                principal: String::new(),
+                since_ms,
+            },
+        });
+        let describe = |now_s| describe_grant_times(&targets, Duration::from_secs(now_s));
+        assert_eq!(
+            describe(4_200),
+            ["oldest grant: 1h 9m ago (1970-01-01T00:01:00Z); newest: 10m ago (1970-01-01T01:00:00Z)"]
+        );
+        for now_s in [3_000, 4_199] {
+            assert!(describe(now_s)[1].starts_with("warning: 1 hold began in the last 10m"));
+        }
     }
 
     #[test]

@@ -68,6 +68,7 @@ fn leak_is_named_contained_and_revoked_without_a_policy() {
 
     let preview = cli.expect("revoke --prefix /ls/billing/job- --force", 2, "nothing changed");
     assert!(preview.contains("like /ls/billing/job-0000 (invoicer)"), "{preview:?}");
+    assert!(preview.contains("oldest grant: ") && preview.contains("Stop every instance"), "{preview:?}");
     let revoked = cli.json("revoke --prefix /ls/billing/job- --yes");
     assert!(revoked["ended"] == revoked["found"] && revoked["ended"].as_u64() > Some(960), "{revoked}");
     expect_exit(waiter, 0, "granted");
