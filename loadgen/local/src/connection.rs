@@ -33,6 +33,8 @@ pub struct Connection {
     pub cells: u16,
     /// The cells that the node hosts.
     pub hosted: CellSet,
+    /// Number of shards on the node.
+    pub shards: u16,
     /// Client addresses of the cell's members, as far as the node knows.
     pub members: Vec<String>,
     correlation: u64,
@@ -168,6 +170,7 @@ impl Connection {
             cell,
             cells,
             hosted,
+            shards: reply.placement.shards,
             members,
             correlation: 0,
             node,

@@ -38,6 +38,8 @@ pub(crate) struct Topology {
     pub(crate) groups: u32,
     /// The length of the shortest one.
     pub(crate) group_size_min: u32,
+    /// The fewest shards that any reachable node has for its cells.
+    pub(crate) shards_min: u16,
     /// Whether each member of any cell is reachable by its peers, by client address.
     pub(crate) members: BTreeMap<String, bool>,
 }
@@ -47,15 +49,18 @@ pub(crate) fn topology(endpoints: &[String]) -> anyhow::Result<Topology> {
     let cells = cells(endpoints)?;
     let mut groups = BTreeSet::new();
     let mut members = BTreeMap::new();
+    let mut shards_min = cells;
     for cell in (0..cells).map(CellId) {
-        let group = connections(endpoints, cell).find_map(members_of);
+        let nodes = Vec::from_iter(connections(endpoints, cell));
+        shards_min = nodes.iter().map(|node| node.shards.min(node.hosted.count())).fold(shards_min, u16::min);
+        let group = nodes.into_iter().find_map(members_of);
         let group =
             group.with_context(|| format!("no member of cell {cell} responded; see `lockstep status`"))?;
         groups.insert(Vec::from_iter(group.keys().cloned()));
         members.extend(group);
     }
     let group_size_min = u32::try_from(groups.iter().map(Vec::len).min().unwrap_or(0))?;
-    Ok(Topology { cells, groups: u32::try_from(groups.len())?, group_size_min, members })
+    Ok(Topology { cells, groups: u32::try_from(groups.len())?, group_size_min, shards_min, members })
 }
 
 /// Returns `None` if the node does not respond, or has not joined the cell yet.

@@ -190,7 +190,7 @@ impl Results {
         }
         if self.sessions > self.connections.per_cluster {
             notes.push(
-                "The sessions exceed the measured limit on direct clients. If each has its own connection, \
+                "The sessions exceed the limit on direct clients. If each has its own connection, \
                  they also need proxies, which are not included.",
             );
         }

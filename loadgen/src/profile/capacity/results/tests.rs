@@ -38,7 +38,7 @@ fn pass(rate: u32, is_met: bool, usage: Usage) -> Pass {
 
 /// Simulates a run on five machines, with the usage `searching` until the confirmation.
 fn run(target_per_second: u32, searching: &Usage) -> Results {
-    let topology = Topology { cells: 8, groups: 1, group_size_min: 5, members: [].into() };
+    let topology = Topology { cells: 8, groups: 1, group_size_min: 5, shards_min: 1, members: [].into() };
     let scenarios = [false, true].map(|is_hot| {
         let mut scenario = Scenario::new(is_hot, false, &topology);
         let mut search = Search::new(8_000, 1_000_000);
