@@ -71,7 +71,8 @@ pub(crate) async fn clear_delay(args: ClearDelayArgs) -> Result<u8, Error> {
 /// End the post-restore grace period early.
 ///
 /// Holders from before the restore may still consider their locks valid. Use this only if they have all
-/// stopped, or if every protected resource checks fences.
+/// stopped, or if every protected resource checks fences. The restore also discarded every min-hold, so a job
+/// that has already run can run again.
 #[derive(Args, Debug)]
 pub struct EndGraceArgs {
     /// End it only for this namespace (default: all namespaces).
@@ -98,7 +99,8 @@ pub(crate) async fn end_grace(mut args: EndGraceArgs) -> Result<u8, Error> {
     let scope = args.namespace.as_ref().map_or("all namespaces".to_owned(), |it| format!("namespace {it}"));
     if !args.force {
         let mut detail = "holders from before the restore may still be running, such as those of the leases \
-            that `restore` listed. If they have all stopped, or every resource checks fences, add --force"
+            that `restore` listed. The restore also discarded every min-hold, so a job can run twice. If such \
+            jobs may run again, and either all holders have stopped or every resource checks fences, add --force"
             .to_owned();
         if args.namespace.is_none() {
             detail += ". To end it for one team only, also pass --namespace";

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use lockstep_wire::lease::{DelayView, KeyHash};
 use lockstep_wire::policy::{ANONYMOUS, PrincipalId};
-use lockstep_wire::reply::{ClaimView, HolderView, WaiterView};
+use lockstep_wire::reply::{ClaimView, EndReason, HolderView, WaiterView};
 use lockstep_wire::request::Mode;
 use lockstep_wire::{FencingToken, LogIndex, Nonce, RequestId, Revision, SessionId};
 
@@ -236,6 +236,16 @@ impl<'a> LockRef<'a> {
             let left_ms = table.displayed_left_ms(table.blocks_until(hold));
             (left_ms != 0).then_some(DelayView { session, acquire_id, token, mode, slot, left_ms })
         })
+    }
+
+    /// Returns the longest time for which a delay would remain if every holder released now, or 0. This
+    /// includes the min-holds of the current holders.
+    pub fn delay_after_release_ms(&self) -> u32 {
+        let table = self.table;
+        let ends = self.records().filter_map(|(_, hold)| {
+            table.blocks_until(hold).or_else(|| table.delay_after(hold, EndReason::Released))
+        });
+        table.displayed_left_ms(ends.max())
     }
 
     /// Returns the number of [`Self::delays`].

@@ -26,7 +26,10 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use self::epoch::{EpochArgs, choose_epoch, claim_epoch, epoch_option};
-use self::grace::{Choices, Grace, SavedLeases, describe_age, describe_periods, parse_grace, periods_json};
+use self::grace::{
+    Choices, Grace, SavedDelays, SavedLeases, describe_age, describe_periods, parse_grace, periods_json,
+    warn_if_too_short,
+};
 use self::source::{Source, Sources};
 use self::survivors::Survivors;
 use super::snapshot::{load, open_backup};
@@ -68,8 +71,8 @@ pub(crate) struct RestoreArgs {
     /// 2m.
     ///
     /// With `safe`, each namespace waits for the longest lease that the policy permits it. With `observed`,
-    /// it waits for the longest that it had used before the backup. Resources that check fences are safe with
-    /// any value.
+    /// it waits for the longest that it had used before the backup. Resources that check fences are safe from
+    /// old holders with any value, but a job can run twice if its min-hold is longer.
     #[arg(long, value_name = "DURATION", value_parser = parse_grace)]
     grace: Option<Grace>,
     /// Start these cells empty, such as `3` or `0,4-7`. They must be exactly the cells that are in no backup.
@@ -160,15 +163,10 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
     if args.json && (args.grace.is_none() || args.epoch_args.epoch().is_none()) {
         print(&json!({ "backup": survey.json() }).to_string());
     }
-    if let Some(grace @ Grace::Millis(ms)) = args.grace
-        && let count @ 1.. = survey.leases.count_longer_than(ms)
+    if let Some(Grace::Millis(ms)) = args.grace
         && !args.drill
     {
-        print_stderr(&format!(
-            "warning: --grace {grace} is shorter than {} in the backup, so a lock can have two holders. \
-             Do not start the nodes unless those holders have stopped, or their resources check fences",
-            pluralize(count, "lease")
-        ));
+        warn_if_too_short(ms, &survey.leases, &survey.delays);
     }
     let advice = survey.describe();
     let epoch = choose_epoch(args, &epochs, &backups, &advice)?;
@@ -393,6 +391,7 @@ struct Survey {
     common: Table,
     choices: Choices,
     leases: SavedLeases,
+    delays: SavedDelays,
     /// The Unix time of the oldest restored state in milliseconds, or 0 if it is unknown.
     saved_ms: u64,
     has_all_cells: bool,
@@ -407,6 +406,7 @@ fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
         common: unknown_table(),
         choices: Choices::default(),
         leases: SavedLeases::default(),
+        delays: SavedDelays::default(),
         saved_ms: u64::MAX,
         was_in_grace_period: false,
         has_all_cells: sources.missing_cells().is_empty(),
@@ -436,16 +436,17 @@ impl Survey {
         self.common.inherit_longest_leases(table.longest_leases());
         self.choices.add(table);
         self.leases.add(table);
+        self.delays.add(table);
         self.was_in_grace_period |= table.in_grace_period();
     }
 
     fn describe(&self) -> String {
         let choices = self.choices.describe(self.has_all_cells);
-        format!("\n{}{}\n{choices}", describe_age(self.saved_ms), self.describe_leases())
+        format!("\n{}{}\n{choices}", describe_age(self.saved_ms), self.describe_holds())
     }
 
-    fn describe_leases(&self) -> String {
-        let mut text = self.leases.describe();
+    fn describe_holds(&self) -> String {
+        let mut text = self.leases.describe() + &self.delays.describe();
         if self.was_in_grace_period {
             text += "It was saved in the grace period of a restore. Holders from before that restore may \
                 still be running, and only an earlier epoch's backup lists them.\n";
@@ -458,6 +459,7 @@ impl Survey {
             "saved_at": (self.saved_ms > 0).then(|| rfc3339(self.saved_ms)),
             "in_grace_period": self.was_in_grace_period,
             "leases": self.leases.json(),
+            "delays": self.delays.json(),
             "safe_grace": periods_json(&self.choices.get(Grace::Safe)),
             "observed_grace": self.has_all_cells.then(|| periods_json(&self.choices.get(Grace::Observed))),
         })
@@ -580,7 +582,7 @@ impl Summary {
             cells.iter().map(cell).collect::<String>(),
             describe_periods(&self.grace),
             describe_periods(&self.survey.choices.get(Grace::Safe)),
-            self.survey.describe_leases(),
+            self.survey.describe_holds(),
             args.command_line(*epoch, &self.backups),
         )
     }

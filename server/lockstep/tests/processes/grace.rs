@@ -59,6 +59,26 @@ fn observed_periods_follow_a_moved_namespace_through_two_restores() {
 }
 
 #[test]
+fn min_holds_of_finished_and_running_jobs_are_listed() {
+    let mut cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    cli.ok("lock /ls/jobs/finished --min-hold 23h -- true");
+    cli.ok("lease acquire /ls/jobs/leased --ttl 10m --min-hold 12h --key-file key");
+    let _running = cli.spawn("lock /ls/jobs/running --min-hold 6h -- sleep 120");
+    cli.eventually("list", 0, "/ls/jobs/running");
+    cli.ok("snapshot save backup");
+    cluster.wipe();
+    let advice = cli.fails(&format!("{RESTORE} --grace 8h backup"), 2, "shorter than 2 delays");
+    for text in ["/ls/jobs/finished  2", "/ls/jobs/leased  1", "/ls/jobs/running  "] {
+        assert!(advice.contains(text), "{advice:?}");
+    }
+    let delays = &cli.run(&format!("{RESTORE} backup --json")).json()["backup"]["delays"];
+    assert_eq!(delays[2]["name"], "/ls/jobs/running");
+    cli.prints(&format!("{RESTORE} --epoch 1 --grace observed backup"), "/ls/jobs/finished");
+    cli.fails("end-grace --namespace jobs", 2, "min-hold");
+}
+
+#[test]
 fn safe_periods_follow_the_policy_and_status_hides_unreadable_namespaces() {
     let mut cluster = Cluster::format(1, layout(2, 2), "");
     let cli = Cli::of(&cluster);

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 
+use lockstep_cli::print_stderr;
 use lockstep_client::internal::{format_label, format_left};
 use lockstep_core::table::{Durations, Table};
 use lockstep_inspect::text::pluralize;
@@ -15,10 +16,10 @@ use lockstep_wire::policy::namespace_of;
 use lockstep_wire::{RequestId, SessionId};
 use serde_json::{Value, json};
 
-/// Text output lists this many namespaces or leases. JSON has all.
+/// Text output lists this many namespaces, leases or delays. JSON has all.
 const ROWS_MAX: usize = 20;
-/// Keeps one namespace's leases from hiding the others.
-const LEASES_PER_NAMESPACE_MAX: usize = 5;
+/// Keeps one namespace's leases or delays from hiding the others.
+const ROWS_PER_NAMESPACE_MAX: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Grace {
@@ -134,6 +135,10 @@ fn age(unix_ms: u64) -> Option<Duration> {
     UNIX_EPOCH.elapsed().ok()?.checked_sub(Duration::from_millis(unix_ms)).filter(|_| unix_ms > 0)
 }
 
+fn age_ms(table: &Table) -> u32 {
+    u32::try_from(age(table.wall_ms()).unwrap_or_default().as_millis()).unwrap_or(u32::MAX)
+}
+
 pub(super) fn describe_age(saved_ms: u64) -> String {
     let Some(age) = age(saved_ms) else { return "The backup's age is unknown.\n".to_owned() };
     let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
@@ -152,7 +157,7 @@ pub(super) struct SavedLeases(BTreeMap<(String, SessionId), SavedLease>);
 
 impl SavedLeases {
     pub(super) fn add(&mut self, table: &Table) {
-        let age_ms = u32::try_from(age(table.wall_ms()).unwrap_or_default().as_millis()).unwrap_or(u32::MAX);
+        let age_ms = age_ms(table);
         for (name, lock) in table.locks_from("") {
             for holder in lock.holders().filter(|holder| holder.acquire_id == RequestId::LEASE) {
                 let new = SavedLease { owner: holder.client_id.to_owned(), left_ms: 0 };
@@ -163,7 +168,7 @@ impl SavedLeases {
     }
 
     /// Counts the leases with more than `ms` left.
-    pub(super) fn count_longer_than(&self, ms: u32) -> u64 {
+    fn count_longer_than(&self, ms: u32) -> u64 {
         self.0.values().filter(|lease| lease.left_ms > ms).count() as u64
     }
 
@@ -172,27 +177,13 @@ impl SavedLeases {
         if self.0.is_empty() {
             return "The backup has no leases. Later ones are unknown.\n".to_owned();
         }
-        let mut leases = Vec::from_iter(&self.0);
-        leases.sort_by_key(|(_, lease)| Reverse(lease.left_ms));
-        let mut counts = BTreeMap::new();
-        leases.retain(|((name, _), _)| {
-            let count = counts.entry(namespace_of(name)).or_insert(0);
-            *count += 1;
-            *count <= LEASES_PER_NAMESPACE_MAX
-        });
-        leases.truncate(ROWS_MAX);
-        let mut text = format!(
-            "The backup has {} that may still be valid. Later leases and renewals are unknown.\n",
-            pluralize(self.0.len() as u64, "lease")
-        );
-        for ((name, _), lease) in &leases {
-            let left = if lease.left_ms > 0 { &format_left(lease.left_ms) } else { "expired unless renewed" };
-            text += &format!("  {}  held by {}  {left}\n", format_label(name), format_label(&lease.owner));
-        }
-        if leases.len() < self.0.len() {
-            text += &format!("  and {} more; --json lists all\n", self.0.len() - leases.len());
-        }
-        text
+        let rows =
+            self.0.iter().map(|((name, _), it)| Row { name, owner: Some(&it.owner), left_ms: it.left_ms });
+        format!(
+            "The backup has {} that may still be valid. Later leases and renewals are unknown.\n{}",
+            pluralize(self.0.len() as u64, "lease"),
+            list_longest(rows.collect(), "expired unless renewed")
+        )
     }
 
     pub(super) fn json(&self) -> Value {
@@ -201,4 +192,92 @@ impl SavedLeases {
             .map(|((name, _), it)| json!({ "name": name, "owner": it.owner, "left_ms": it.left_ms }))
             .collect()
     }
+}
+
+/// The min-holds and lock-delays in the backups: for each lock, the time left now by the wall clock.
+#[derive(Default)]
+pub(super) struct SavedDelays(BTreeMap<String, u32>);
+
+impl SavedDelays {
+    pub(super) fn add(&mut self, table: &Table) {
+        let age_ms = age_ms(table);
+        for (name, lock) in table.locks_from("") {
+            let saved_ms = lock.delay_after_release_ms();
+            if saved_ms > 0 {
+                let left_ms = self.0.entry(name.to_owned()).or_default();
+                *left_ms = saved_ms.saturating_sub(age_ms).max(*left_ms);
+            }
+        }
+    }
+
+    /// Counts the delays with more than `ms` left.
+    fn count_longer_than(&self, ms: u32) -> u64 {
+        self.0.values().filter(|left_ms| **left_ms > ms).count() as u64
+    }
+
+    /// Lists the longest delays.
+    pub(super) fn describe(&self) -> String {
+        if self.0.is_empty() {
+            return String::new();
+        }
+        let rows = self.0.iter().map(|(name, left_ms)| Row { name, owner: None, left_ms: *left_ms });
+        format!(
+            "The backup has {} with a min-hold or lock-delay. If the grace period ends sooner, a job can run \
+             twice. Later runs are unknown.\n{}",
+            pluralize(self.0.len() as u64, "lock"),
+            list_longest(rows.collect(), "ended unless its job ran again")
+        )
+    }
+
+    pub(super) fn json(&self) -> Value {
+        self.0.iter().map(|(name, left_ms)| json!({ "name": name, "left_ms": left_ms })).collect()
+    }
+}
+
+/// Warns if a grace period of `ms` ends before a lease or a delay of the backup.
+pub(super) fn warn_if_too_short(ms: u32, leases: &SavedLeases, delays: &SavedDelays) {
+    let grace = Grace::Millis(ms);
+    if let count @ 1.. = leases.count_longer_than(ms) {
+        print_stderr(&format!(
+            "warning: --grace {grace} is shorter than {} in the backup, so a lock can have two holders. \
+             Do not start the nodes unless those holders have stopped, or their resources check fences",
+            pluralize(count, "lease")
+        ));
+    }
+    if let count @ 1.. = delays.count_longer_than(ms) {
+        print_stderr(&format!(
+            "warning: --grace {grace} is shorter than {} in the backup, so a job can run twice, even if it \
+             checks fences. Do not start the nodes unless those jobs have stopped and may run again",
+            pluralize(count, "delay")
+        ));
+    }
+}
+
+struct Row<'a> {
+    name: &'a str,
+    owner: Option<&'a str>,
+    left_ms: u32,
+}
+
+/// Lists the rows with the most time left. `ended` describes a row without any.
+fn list_longest(mut rows: Vec<Row<'_>>, ended: &str) -> String {
+    let total = rows.len();
+    rows.sort_by_key(|row| Reverse(row.left_ms));
+    let mut counts = BTreeMap::new();
+    rows.retain(|row| {
+        let count = counts.entry(namespace_of(row.name)).or_insert(0);
+        *count += 1;
+        *count <= ROWS_PER_NAMESPACE_MAX
+    });
+    rows.truncate(ROWS_MAX);
+    let mut text = String::new();
+    for row in &rows {
+        let owner = row.owner.map_or(String::new(), |owner| format!("  held by {}", format_label(owner)));
+        let left = if row.left_ms > 0 { &format_left(row.left_ms) } else { ended };
+        text += &format!("  {}{owner}  {left}\n", format_label(row.name));
+    }
+    if rows.len() < total {
+        text += &format!("  and {} more; --json lists all\n", total - rows.len());
+    }
+    text
 }
