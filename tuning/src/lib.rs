@@ -92,7 +92,7 @@ impl fmt::Display for Check {
     }
 }
 
-/// Whether a server could start.
+/// Whether the host meets every requirement.
 pub fn is_sufficient(checks: &[Check]) -> bool {
     checks.iter().all(|check| check.status != CheckStatus::Missing)
 }

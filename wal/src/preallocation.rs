@@ -219,7 +219,8 @@ impl Log {
         };
     }
 
-    /// ENOSPC is recoverable while allocating a segment. All other errors are fatal.
+    /// ENOSPC is recoverable while allocating a segment, and so is the absence of an obsolete file. All other
+    /// errors are fatal.
     fn on_preallocation_error(&mut self, step: Step, error: DiskError) {
         let file = match step {
             Step::CreateStaging | Step::FillZeros { .. } if error == DiskError::NoSpace => {
@@ -228,8 +229,11 @@ impl Log {
                 self.preallocator.step = Some(Step::RemoveStaging);
                 return;
             }
-            // The file does not exist if its creation failed with ENOSPC.
-            Step::RemoveStaging if error == DiskError::NotFound => {
+            // The file does not exist if its creation failed with ENOSPC, or the directory was emptied. The
+            // log no longer needs it, and allocates a new segment if it lacks a spare.
+            Step::RemoveStaging | Step::RenameRetired(_) | Step::RemoveRetired(_)
+                if error == DiskError::NotFound =>
+            {
                 self.preallocator.step = None;
                 return;
             }

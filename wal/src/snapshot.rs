@@ -354,8 +354,8 @@ impl Log {
             (Job::Step { cell, generation, step, id, bytes }, Ok(())) => {
                 self.on_step_done(cell, generation, step, id, bytes);
             }
-            // An abandoned snapshot may never have created its file.
-            (Job::Remove(FileName::SnapshotStaging { .. }), Err(DiskError::NotFound)) => {}
+            // An abandoned snapshot may never have created its file, or the directory was emptied.
+            (Job::Remove(_), Err(DiskError::NotFound)) => {}
             (Job::Remove(file), Err(error)) => self.fail(Failure::Disk { file: Some(file), error }),
             (Job::Remove(_), Ok(())) => self.snapshots.has_unsynced_removals = true,
             (Job::SyncRemovals, Err(error)) => self.fail(Failure::Disk { file: None, error }),

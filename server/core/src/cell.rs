@@ -234,6 +234,7 @@ impl Cell {
             }
             Input::TlsWarning(text) => text.clone_into(&mut self.health.tls_warning),
             Input::BackupWarning(text) => text.clone_into(&mut self.health.backup_warning),
+            Input::DirectoryLost => self.health.is_directory_lost = true,
             Input::DuplicateNode { node } => self.health.duplicate_node = node,
             Input::WallClock { ms } => self.wall_clock = Some(WallClock { read_at: now, unix_ms: ms }),
             Input::DiskSpace { is_low } => self.raft.set_low_on_space(is_low),

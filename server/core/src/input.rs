@@ -164,6 +164,8 @@ pub enum Input<'a> {
     TlsWarning(&'a str),
     /// Why the node's last scheduled backup failed, or empty. Used for status reports.
     BackupWarning(&'a str),
+    /// The node's data directory was emptied or moved. Used for status reports.
+    DirectoryLost,
     /// Begin a graceful shutdown: transfer leadership and reject new work.
     Stop,
 }

@@ -129,6 +129,21 @@ groups:
           summary: "The replicas of cell {{ $labels.cell }} have different states."
           runbook_url: docs/ops/runbook.md#replicas-are-inconsistent
 
+      # The range covers a change of the leader that saves the backups.
+      - alert: LockstepRolledBack
+        expr: max by (cluster) (max_over_time(lockstep_backup_rolled_back[2m])) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The cluster has started from older state than its latest backup, so a lock can have two holders."
+          runbook_url: docs/ops/runbook.md#a-cluster-was-rolled-back
+
+      - alert: LockstepDataDirectoryLost
+        expr: lockstep_data_directory_lost == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The data directory of {{ $labels.instance }} was emptied or moved. Do not restart the node."
+          runbook_url: docs/ops/runbook.md#a-data-directory-was-emptied
+
   - name: lockstep-performance
     rules:
       - record: cluster:lockstep_holds_expired:increase15m

@@ -303,6 +303,27 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'lockstep_backup_rolled_back{cluster="x",instance="a"}', values: 0 1 0+0x9}
+      - {series: 'lockstep_backup_rolled_back{cluster="x",instance="b"}', values: 0+0x9}
+      - {series: 'lockstep_backup_rolled_back{cluster="y",instance="c"}', values: 0+0x9}
+    alert_rule_test:
+      - {alertname: LockstepRolledBack, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate) (ALERTS{alertname="LockstepRolledBack",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{cluster="x",severity="critical"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_data_directory_lost{instance="a"}', values: 0 1}
+      - {series: 'lockstep_data_directory_lost{instance="b"}', values: 0 0}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate) (ALERTS{alertname="LockstepDataDirectoryLost",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: [{labels: '{instance="a",severity="critical"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'lockstep_backups_total{cluster="x",outcome="failed"}', values: 0+1x30}
       - {series: 'lockstep_backups_total{cluster="y",outcome="failed"}', values: 0 1+0x30}
       - {series: 'lockstep_backups_total{cluster="y",outcome="saved"}', values: 0+1x30}

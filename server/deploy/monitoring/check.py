@@ -223,6 +223,10 @@ def main(stack):
     ])
     expect_data("one failure of five is not critical", ['absent(ALERTS{alertstate="firing",severity="critical"})'], 0)
 
+    for file in Path("data4").iterdir():
+        file.unlink(missing_ok=True)
+    expect_data("an emptied directory fires an alert", [f'ALERTS{{alertname="LockstepDataDirectoryLost",alertstate="firing",instance="{HTTP[4]}"}}'])
+
     # As in a partition, the proxy's connections stay open.
     for node in nodes.values():
         node.send_signal(signal.SIGSTOP)

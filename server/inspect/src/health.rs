@@ -416,9 +416,9 @@ impl CellFindings {
         let voters = voters.count();
         let usable = reachable.iter().filter(|member| has_space(member.node)).count();
         let is_healthy = |member: &MemberInfo| {
-            let is_disk_stalled =
-                reply_from(members, member.node).is_some_and(|status| status.is_disk_stalled);
-            has_space(member.node) && !member.is_stalled && !is_disk_stalled
+            let has_disk_fault = reply_from(members, member.node)
+                .is_some_and(|status| status.is_disk_stalled || status.is_directory_lost);
+            has_space(member.node) && !member.is_stalled && !has_disk_fault
         };
         let healthy = reachable.iter().filter(|member| is_healthy(member)).count();
         let reachable = reachable.len();
@@ -583,13 +583,21 @@ impl CellFindings {
     fn check_backups(&mut self, members: &StatusReplies) {
         let affected = members.values().flatten().filter(|status| !status.backup_warning.is_empty());
         for (node, warning) in affected.map(|it| (it.node, &it.backup_warning)).collect::<BTreeSet<_>>() {
-            let kind = if warning.contains("was rolled back") { "rolled back" } else { "backup failed" };
+            let kind = if reports_rollback(warning) { "rolled back" } else { "backup failed" };
             self.degraded(kind, Some(node), format!("node {node} cannot save a backup: {warning}"));
         }
     }
 
-    /// Reports nodes whose WAL writes are slow or do not complete.
+    /// Reports nodes whose WAL writes are slow, do not complete, or go to deleted files.
     fn check_disks(&mut self, members: &StatusReplies, nodes: &[Node]) {
+        let emptied = members.values().flatten().filter(|status| status.is_directory_lost);
+        for node in emptied.map(|status| status.node).collect::<BTreeSet<_>>() {
+            let text = format!(
+                "the data directory of node {node} was emptied or moved, so the node loses its state when it \
+                 stops. Restart no node, and follow \"A data directory was emptied\" in docs/ops/runbook.md"
+            );
+            self.degraded("data directory lost", Some(node), text);
+        }
         let stalled = members.values().flatten().filter(|status| status.is_disk_stalled);
         for node in stalled.map(|status| status.node).collect::<BTreeSet<_>>() {
             let text = format!("node {node} is not completing WAL writes; check its disk");
@@ -689,6 +697,11 @@ pub fn advise_empty_member(member: &MemberInfo, options: &str) -> String {
     let condition =
         if *is_voter { "" } else { "if it is a target of `cells move`, rerun that move. Otherwise, " };
     format!("{condition}if its data is lost, run `lockstep members replace {node} {address}{options}`")
+}
+
+/// Whether the error message of a backup says that the cluster has had older state than an earlier backup.
+pub fn reports_rollback(message: &str) -> bool {
+    message.contains("was rolled back")
 }
 
 fn is_empty_node(reply: &Result<StatusInfo, Error>) -> bool {

@@ -6,7 +6,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lockstep_core::hello::{Port, route};
@@ -61,6 +61,7 @@ pub struct Ingress {
     pub counts: HandshakeCounts,
     /// `None` if the node schedules no backups.
     pub backups: watch::Sender<Option<BackupStats>>,
+    is_directory_lost: AtomicBool,
     reporter: Mutex<Reporter>,
 }
 
@@ -88,6 +89,7 @@ impl Ingress {
             peer_admission: Admission::new(descriptors.peer_handshakes, Semaphore::MAX_PERMITS, 1),
             counts,
             backups: watch::Sender::default(),
+            is_directory_lost: AtomicBool::new(false),
             reporter,
         })
     }
@@ -140,6 +142,18 @@ impl Ingress {
     pub fn set_backup_warning(&self, warning: &str) {
         for mailbox in self.mailboxes.iter() {
             mailbox.push(Handoff::BackupWarning(warning.to_owned()));
+        }
+    }
+
+    /// Whether the data directory has been emptied or moved since the node started.
+    pub fn is_directory_lost(&self) -> bool {
+        self.is_directory_lost.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn on_directory_lost(&self) {
+        self.is_directory_lost.store(true, Ordering::Relaxed);
+        for mailbox in self.mailboxes.iter() {
+            mailbox.push(Handoff::DirectoryLost);
         }
     }
 

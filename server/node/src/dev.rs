@@ -10,7 +10,7 @@ use lockstep_core::table::{Limits, Table};
 use lockstep_io::IoMode;
 use lockstep_io::storage::DataDirectory;
 use lockstep_wire::limit::CELLS_MAX;
-use lockstep_wire::{CellId, Epoch, NodeId, SnapshotId, Term};
+use lockstep_wire::{CellId, Epoch, NodeId, Placement, SnapshotId, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{NodeAddress, NodeConfig, Timing};
@@ -19,7 +19,7 @@ use crate::error::NodeError;
 use crate::format::{FormatOptions, Sizing, choose_segment_bytes, is_ignored, random_cluster, space_error};
 use crate::node::Node;
 use crate::ports::Ports;
-use crate::requirements::check_host;
+use crate::requirements::{NodeSize, check_host};
 use crate::restore::{InitialState, restore};
 
 /// Small segments keep the disk usage of five replicas low.
@@ -97,7 +97,9 @@ impl DevCluster {
             .collect();
         let directories = directories?;
         let ports = bind(topology, listen)?;
-        let backend = check_host(data, io, topology.replicas)?;
+        // Each replica has one shard, and all run in this process.
+        let placement = Placement::new(topology.cells, topology.replicas);
+        let backend = check_host(data, io, NodeSize { placement, has_proxy: false })?;
         let nodes: Vec<NodeAddress> = ports
             .iter()
             .zip(1..)

@@ -15,12 +15,13 @@ use crate::acceptor::Ingress;
 use crate::config::{NodeConfig, cell_configs};
 use crate::cpus::assign_cpus;
 use crate::directory::LockedDirectory;
+use crate::directory_check;
 use crate::error::NodeError;
 use crate::level;
 use crate::locations::Locations;
 use crate::ports::Ports;
 use crate::random::random;
-use crate::requirements::raise_open_files;
+use crate::requirements::{open_file_shares, raise_open_files};
 use crate::resolver::Resolver;
 use crate::shard::handoff::{Mailbox, Mailboxes};
 use crate::shard::{self, ShardError, ShardPlan, StopRequest};
@@ -80,7 +81,7 @@ impl Node {
         if lockstep_wire::mutant::ENABLED {
             return Err(NodeError::MutantBuild);
         }
-        let open_files = raise_open_files() / if config.has_proxy { 2 } else { 1 };
+        let open_files = raise_open_files() / open_file_shares(config.has_proxy);
         let LockedDirectory { directory, superblock } = locked;
         let placement = superblock.placement();
         let views = assign_cpus(placement, config.shard_cpus.as_ref())?;
@@ -102,6 +103,8 @@ impl Node {
             .map_err(NodeError::kernel("cannot spawn the TLS threads"))?;
         let ingress =
             Ingress::new(config.node, Arc::clone(&mailboxes), placement, superblock.cells, tls, open_files);
+        directory_check::start(&config.data, Arc::downgrade(&ingress))
+            .map_err(NodeError::kernel("cannot watch the data directory"))?;
         for shard in views {
             let plan = ShardPlan {
                 backend,

@@ -415,6 +415,8 @@ pub struct BackupStats {
     pub newest_bytes: u64,
     /// Duration of the last backup that this node saved.
     pub duration: Duration,
+    /// Whether this node is responsible for backups, and has found that the cluster was rolled back.
+    pub is_rolled_back: bool,
 }
 
 #[cfg(test)]

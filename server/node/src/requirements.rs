@@ -4,37 +4,64 @@ use std::path::Path;
 
 use lockstep_io::probe::{self, Requirements};
 use lockstep_io::{Backend, IoMode};
+use lockstep_wire::Placement;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::descriptors::Descriptors;
 use crate::error::NodeError;
 use crate::shard::{CLIENT_BUFFERS, PEER_BUFFERS, RING};
 
-/// File descriptors that a small node needs besides its clients. See [`crate::Descriptors`].
-const RESERVED_FILES: u64 = 256;
+/// The open file limit below which a node does not start.
+const OPEN_FILES_MIN: u64 = 768;
 /// Cap on the open file limit, which is often set to billions to mean unlimited.
 const OPEN_FILES_MAX: u64 = 1_000_000;
-/// Minimum number of connections that the open file limit must allow.
-pub const CONNECTIONS_MIN: u64 = 512;
+/// Minimum number of connections that the open file limit should allow.
+pub const CONNECTIONS_MIN: u32 = 512;
 
-/// Returns the host requirements for the given number of rings (one per shard) and connections.
-pub fn host_requirements(directory: &Path, io: IoMode, rings: u32, connections: u64) -> Requirements {
+/// The properties of a node that determine its requirements.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeSize {
+    /// Its cells and shards.
+    pub placement: Placement,
+    /// Whether it runs an embedded proxy.
+    pub has_proxy: bool,
+}
+
+/// The number of equal parts of the open file limit: one for the node, and one for an embedded proxy.
+pub(crate) fn open_file_shares(has_proxy: bool) -> u64 {
+    if has_proxy { 2 } else { 1 }
+}
+
+/// Returns the host requirements of a node with `connections` clients, or [`CONNECTIONS_MIN`] if that is more.
+pub fn host_requirements(directory: &Path, io: IoMode, size: NodeSize, connections: u32) -> Requirements {
+    let own_files = Descriptors::limit_for(connections.max(CONNECTIONS_MIN) as usize, size.placement);
     Requirements {
         directory: directory.to_owned(),
         io,
-        rings,
+        rings: size.placement.shards.into(),
         ring: RING,
         buffer_groups: vec![CLIENT_BUFFERS, PEER_BUFFERS],
-        open_files: RESERVED_FILES + connections,
+        open_files: own_files as u64 * open_file_shares(size.has_proxy),
     }
 }
 
-/// Checks that the host can run this many shards, logs any warnings, and returns the backend to use.
+/// Checks that the host can run a node, logs any warnings, and returns the backend to use.
 ///
 /// # Errors
 ///
-/// Fails if the host does not meet a requirement.
-pub fn check_host(data: &Path, io: IoMode, shards: u16) -> Result<Backend, NodeError> {
-    let (backend, warnings) = probe::require(&host_requirements(data, io, shards.into(), CONNECTIONS_MIN))?;
+/// Fails if the host does not meet a requirement. An open file limit of at least 768 only causes a warning.
+pub fn check_host(data: &Path, io: IoMode, size: NodeSize) -> Result<Backend, NodeError> {
+    let mut requirements = host_requirements(data, io, size, CONNECTIONS_MIN);
+    let open_files = raise_open_files();
+    if (OPEN_FILES_MIN..requirements.open_files).contains(&open_files) {
+        tracing::warn!(
+            "the open file limit ({open_files}) is too low for this node's files, its peer links and \
+             {CONNECTIONS_MIN} clients; raise it to at least {}",
+            requirements.open_files
+        );
+        requirements.open_files = open_files;
+    }
+    let (backend, warnings) = probe::require(&requirements)?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }

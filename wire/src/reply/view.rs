@@ -204,6 +204,8 @@ structs! {
         pub is_commit_stalled: bool,
         /// Whether a WAL write on the node is overdue.
         pub is_disk_stalled: bool,
+        /// Whether the node's data directory was emptied or moved, so that a restart would lose its state.
+        pub is_directory_lost: bool,
         /// How long the last completed WAL write took.
         pub wal_write_ms: u32,
         /// The typical duration of the shard's recent WAL writes.

@@ -285,6 +285,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     duplicate_node: NodeId(3),
     is_commit_stalled: true,
     is_disk_stalled: false,
+    is_directory_lost: true,
     wal_write_ms: 2,
     wal_latency_us: 1_500,
     is_disk_slow: false,

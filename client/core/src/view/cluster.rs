@@ -84,6 +84,8 @@ pub struct StatusInfo {
     pub is_commit_stalled: bool,
     /// Whether a WAL write on the node is overdue.
     pub is_disk_stalled: bool,
+    /// Whether the node's data directory was emptied or moved, so that a restart would lose its state.
+    pub is_directory_lost: bool,
     /// How long the last completed WAL write took.
     pub wal_write_ms: u32,
     /// The typical duration of the shard's recent WAL writes.
@@ -247,6 +249,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             duplicate_node: view.duplicate_node,
             is_commit_stalled: view.is_commit_stalled,
             is_disk_stalled: view.is_disk_stalled,
+            is_directory_lost: view.is_directory_lost,
             wal_write_ms: view.wal_write_ms,
             wal_latency_us: view.wal_latency_us,
             is_disk_slow: view.is_disk_slow,

@@ -20,6 +20,8 @@ pub(crate) struct NodeHealth {
     pub(crate) tls_warning: String,
     /// See [`crate::Input::BackupWarning`].
     pub(crate) backup_warning: String,
+    /// See [`crate::Input::DirectoryLost`].
+    pub(crate) is_directory_lost: bool,
     /// See [`crate::Input::DuplicateNode`].
     pub(crate) duplicate_node: NodeId,
     /// See [`crate::Input::DialFailed`].
@@ -129,6 +131,7 @@ impl Cell {
             duplicate_node: self.health.duplicate_node,
             is_commit_stalled: self.raft.is_stalled(Stall::Commit),
             is_disk_stalled: self.raft.is_stalled(Stall::Disk),
+            is_directory_lost: self.health.is_directory_lost,
             wal_write_ms: u32::try_from(self.health.wal.last.ms()).unwrap_or(u32::MAX),
             wal_latency_us: u32::try_from(self.health.wal.typical.0 / 1_000).unwrap_or(u32::MAX),
             is_disk_slow: self.health.wal.is_slow,

@@ -88,7 +88,9 @@ fn member_columns(status: &StatusInfo, members: &StatusReplies) -> [String; 6] {
 
 /// Returns why a member cannot store entries, if it cannot.
 fn fault(status: &StatusInfo, members: &StatusReplies) -> Option<&'static str> {
-    if status.is_low_on_space {
+    if status.is_directory_lost {
+        Some("data directory lost")
+    } else if status.is_low_on_space {
         Some("disk full")
     } else if status.is_disk_stalled {
         Some("disk stalled")
@@ -197,6 +199,7 @@ pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "low_on_space": status.is_low_on_space,
                 "commit_stalled": status.is_commit_stalled,
                 "disk_stalled": status.is_disk_stalled,
+                "data_directory_lost": status.is_directory_lost,
                 "wal_write_ms": status.wal_write_ms,
                 "fullness": status.fullness.ratio(),
                 "wal_latency_us": status.wal_latency_us,

@@ -31,6 +31,7 @@ pub(crate) fn status(node: u16, role: &str) -> StatusInfo {
         duplicate_node: NodeId(0),
         is_commit_stalled: false,
         is_disk_stalled: false,
+        is_directory_lost: false,
         wal_write_ms: 2,
         wal_latency_us: 1_500,
         is_disk_slow: false,

@@ -13,12 +13,14 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use lockstep_wal::Log;
-use lockstep_wal::disk::{Action, DiskDone, DiskError, DiskOp, FileName, Lane};
+use lockstep_wal::disk::{Action, DiskDone, DiskError, DiskOp, FileName, Lane, ShardId};
 use lockstep_wal::layout::{
     BATCH_BYTES_MAX, BLOCK_BYTES, READ_BYTES_MAX, SNAPSHOT_WRITE_BYTES_MAX, ZERO_CHUNK_BYTES,
 };
+use rustix::fs::OFlags;
 
-use super::disk_error;
+use super::directory::list;
+use super::{disk_error, open_or_buffered};
 use crate::aligned::AlignedBuf;
 use crate::completion::{Completion, Token};
 use crate::descriptor::File;
@@ -102,6 +104,24 @@ impl LogDisk {
             is_reclaiming: false,
             zeros: Some(AlignedBuf::zeroed(ZERO_CHUNK_BYTES)),
         })
+    }
+
+    /// Opens the segments of `shard` before their first use, so that the log keeps working if someone empties
+    /// the directory. Call this before the first operation. It blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be listed, or a segment cannot be opened.
+    pub fn open_segments(&mut self, driver: &dyn Driver, shard: ShardId) -> io::Result<()> {
+        let directory: OwnedFd = std::fs::File::open(&self.path)?.into();
+        for (file, _) in list(&directory).map_err(io::Error::other)? {
+            if matches!(file, FileName::Segment { shard: owner, .. } if owner == shard) {
+                let flags = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
+                let fd = open_or_buffered(&directory, file.to_string(), flags)?;
+                self.files.insert(file, driver.adopt_file(fd));
+            }
+        }
+        Ok(())
     }
 
     /// Whether `token` belongs to this driver.
@@ -264,6 +284,12 @@ impl LogDisk {
             Outcome::Continue => self.submit(driver, index),
             Outcome::Done(result) => {
                 self.lanes[index].running = None;
+                if result == Err(DiskError::NotFound)
+                    && let Action::Rename { from: file, .. } | Action::Remove { file } = action
+                {
+                    // Someone else has deleted the file, whose space is in use until it is closed.
+                    self.close_if_open(driver, file);
+                }
                 let bytes = match action {
                     Action::Read { len, .. } => {
                         &self.lanes[index].buffer.as_ref().expect("buffer was returned")[..len]

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use lockstep_inspect::health::reports_rollback;
 use lockstep_node::status::StatusHandle;
 use lockstep_node::{BackupStats, NodeError};
 use lockstep_tls::ServerOptions;
@@ -285,6 +286,8 @@ impl Scheduler {
 
     fn set_warning(&mut self, warning: String) {
         if warning != self.warning {
+            self.stats.is_rolled_back = reports_rollback(&warning);
+            self.node.ingress.backups.send_replace(Some(self.stats));
             self.node.ingress.set_backup_warning(&warning);
             self.warning = warning;
         }

@@ -9,7 +9,9 @@ use lockstep_inspect::table;
 use lockstep_inspect::text::pluralize;
 use lockstep_io::storage::DataDirectory;
 use lockstep_node::format::{DEFAULT_CELLS, Sizing};
-use lockstep_node::{CONNECTIONS_MIN, IoMode, ShardCount, ShardCpus, assign_cpus, host_requirements};
+use lockstep_node::{
+    CONNECTIONS_MIN, IoMode, NodeSize, ShardCount, ShardCpus, assign_cpus, host_requirements,
+};
 use lockstep_tuning::{Check, CheckStatus, check_host, is_sufficient};
 use lockstep_wal::Superblock;
 use lockstep_wire::{Placement, ShardView};
@@ -39,9 +41,12 @@ pub(crate) struct CheckHostArgs {
         long,
         value_name = "COUNT",
         default_value_t = CONNECTIONS_MIN,
-        value_parser = clap::value_parser!(u64).range(1..=10_000_000)
+        value_parser = clap::value_parser!(u32).range(1..=10_000_000)
     )]
-    connections: u64,
+    connections: u32,
+    /// Plan for an embedded proxy, which takes half of the open file limit
+    #[arg(long)]
+    proxy: bool,
     /// I/O backend: auto, uring or epoll
     #[arg(long, env = "LOCKSTEP_IO", value_name = "BACKEND", default_value = "auto")]
     io: IoMode,
@@ -56,7 +61,7 @@ pub(crate) fn run(arguments: &CheckHostArgs) -> u8 {
     let (mut observations, figures) = check_host(&host_requirements(
         &arguments.directory,
         arguments.io,
-        placement.shards.into(),
+        NodeSize { placement, has_proxy: arguments.proxy },
         arguments.connections,
     ));
     observations.push(shards_check);
@@ -74,7 +79,7 @@ pub(crate) fn run(arguments: &CheckHostArgs) -> u8 {
         let texts: Vec<String> = observations.iter().map(ToString::to_string).collect();
         print(&(texts.join("\n") + &table::indented(shards.iter().map(shard_columns))));
         if !passed {
-            print("\na node cannot start on this host: fix the items marked MISSING");
+            print("\nthis host does not meet the requirements: fix the items marked MISSING");
         }
     }
     if passed { 0 } else { exit::HOST_UNSUITABLE }

@@ -11,7 +11,7 @@ use lockstep_io::Backend;
 use lockstep_io::storage::DataDirectory;
 use lockstep_node::format::is_empty;
 use lockstep_node::{
-    IoMode, LockedDirectory, Node, NodeError, Ports, assign_cpus, check_host, check_owner,
+    IoMode, LockedDirectory, Node, NodeError, NodeSize, Ports, assign_cpus, check_host, check_owner,
     resolve_listen_address,
 };
 use lockstep_tls::ServerTls;
@@ -196,7 +196,8 @@ fn check_requirements(
     placement: Placement,
 ) -> Result<Backend, NodeError> {
     assign_cpus(placement, settings.node.shard_cpus.as_ref())?;
-    check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), placement.shards)
+    let size = NodeSize { placement, has_proxy: settings.node.has_proxy };
+    check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), size)
 }
 
 /// Only `--check` requires the location. An outage of the store must not keep a node from starting.

@@ -97,6 +97,13 @@ impl Collector for NodeCollector {
             [("client", clients), ("proxy", proxies), ("member", counts.map(|it| it.1).sum())]
         });
         kinds.encode(out, "connections", "Open connections.", gauge)?;
+        let is_lost = Series::of(self.handle.ingress.is_directory_lost());
+        is_lost.encode(
+            out,
+            "data_directory_lost",
+            "Whether the data directory was emptied or moved.",
+            gauge,
+        )?;
         encode_ingress(out, &self.handle.ingress)?;
         encode_backups(out, &self.handle.ingress)?;
         let shards = node.split("shard", |shards| shards.iter().map(|it| (it.shard.shard, it)));
@@ -132,6 +139,12 @@ fn encode_backups(out: &mut DescriptorEncoder<'_>, ingress: &Ingress) -> fmt::Re
     let stats = Series::of(stats);
     let outcomes = stats.split("outcome", |it| [("saved", it.saved), ("failed", it.failed)]);
     outcomes.encode(out, "backups", "Scheduled backups that this node ran.", ConstCounter::new)?;
+    stats.encode(
+        out,
+        "backup_rolled_back",
+        "Whether a backup shows that the cluster was rolled back.",
+        |it| gauge(it.is_rolled_back),
+    )?;
     stats.encode(out, "backup_timestamp_seconds", "Start of the newest known backup, or 0.", |it| {
         gauge(it.newest_ms / 1_000)
     })?;

@@ -114,7 +114,7 @@ fn assert_serves_with_warning(mount: &str, warning: &str) {
     configure(&cluster, 0, "cluster.cells = 1\ncluster.segment_mib = 1");
     without_io_uring(libc::ENOSYS, || {
         let mut command = in_namespace(
-            "\"$0\" check-host mount && cp -r \"${2%/*}/data-1\" mount/copy && \
+            "\"$0\" check-host mount --cells 1 && cp -r \"${2%/*}/data-1\" mount/copy && \
              \"$0\" wal verify mount/copy && exec \"$0\" serve --config \"$2\"",
         );
         command.arg(&cluster.nodes[0].config);

@@ -59,8 +59,9 @@ fn serve_check_reports_startup_errors_without_serving() {
 fn check_host_passes_and_leaves_no_files() {
     lockstep_local::skip_unless!(lockstep_io::probe::io_uring(1 << 20));
     let directory = directory();
-    let json = Cli::new(directory.path()).json("check-host . --cells 3 --shards 2");
-    assert_eq!(json["shards"][0], serde_json::json!({ "number": 0, "cells": [0, 2], "cpu": null }));
+    // More cells would need more than 1,024 open files.
+    let json = Cli::new(directory.path()).json("check-host . --cells 2 --shards 1");
+    assert_eq!(json["shards"][0], serde_json::json!({ "number": 0, "cells": [0, 1], "cpu": null }));
     let observations = json["observations"].as_array().expect("a list");
     for subject in
         ["io_uring", "locked memory", "open files", "direct durable writes", "durable write latency"]
@@ -85,5 +86,8 @@ fn check_host_reports_problem_and_fix() {
         .stdout;
     assert!(stdout.contains("shards [MISSING]") && stdout.contains("cannot run on CPU 1023"), "{stdout}");
     assert!(stdout.contains("/does/not/exist") && stdout.contains("create it"), "{stdout}");
-    assert!(stdout.ends_with("a node cannot start on this host: fix the items marked MISSING\n"), "{stdout}");
+    assert!(
+        stdout.ends_with("this host does not meet the requirements: fix the items marked MISSING\n"),
+        "{stdout}"
+    );
 }

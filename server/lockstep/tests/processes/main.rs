@@ -11,6 +11,7 @@ mod commands;
 mod corruption;
 mod documents;
 mod edge_cases;
+mod emptied;
 mod examples;
 mod failover;
 mod flood;

@@ -149,17 +149,21 @@ fn low_rlimits_are_reported_with_required_values() {
     if is_root && cli.command("setpriv").arg("--version").output().is_err() {
         return lockstep_local::skip("root bypasses limits, and setpriv is not installed");
     }
-    let serve_limited = |limit: &str, options: &str| {
+    let run_limited = |limit: &str, line: &str| {
         let unprivileged = if is_root { "setpriv --bounding-set=-ipc_lock,-sys_resource" } else { "" };
         let mut shell = cli.command("sh");
-        shell.args(["-c", &format!("{limit} && exec {unprivileged} \"$0\" {SERVE} {options}"), PROGRAM]);
+        shell.args(["-c", &format!("{limit} && exec {unprivileged} \"$0\" {line}"), PROGRAM]);
         Process::spawn(shell)
     };
+    let serve_limited = |limit: &str, options: &str| run_limited(limit, &format!("{SERVE} {options}"));
+    let check = run_limited("ulimit -n 800", "check-host data-1");
+    crate::cli::expect_exit(check, 1, "but 832 are needed");
     let stderr = assert_fails(serve_limited("ulimit -n 128", ""), PERMANENT, "RLIMIT_NOFILE");
-    assert!(stderr.contains("128") && stderr.contains("are needed"), "{stderr}");
+    assert!(stderr.contains("128") && stderr.contains("but 832 are needed"), "{stderr}");
     let node = serve_limited("ulimit -l 64 && ulimit -n 800", "");
     connect(&cluster, CellId(0));
     await_stderr(&node, "io=epoll");
+    await_stderr(&node, "raise it to at least 832");
     drop(node);
     lockstep_local::skip_unless!(lockstep_io::probe::io_uring(0));
     // Linux 6.18 counts rings against this limit, but 7.3 does not. If the node starts, it must grant locks.

@@ -2,6 +2,7 @@
 
 use super::cli::{Cli, await_stderr, number};
 use super::groups::Fleet;
+use super::http::http_get;
 use super::{WAIT_TIMEOUT, wait_until};
 
 /// A name from a clock that was ahead.
@@ -176,6 +177,7 @@ pub(crate) fn check_rollback_alarm(mut fleet: Fleet, url: &str) -> Fleet {
     fleet.init(1);
     let cli = fleet.cli(1);
     await_stderr(fleet.process(1), "saved a backup");
+    assert!(http_get(fleet.http(1), "/metrics").1.contains("lockstep_backup_rolled_back 0"));
     fleet.kill(1);
     assert!(cli.command("cp").args(["-a", &fleet.name(1), "volume"]).status().unwrap().success());
     fleet.start_nodes(&[1]);
@@ -192,6 +194,7 @@ pub(crate) fn check_rollback_alarm(mut fleet: Fleet, url: &str) -> Fleet {
     fleet.start_nodes(&[1]);
     // No backup is due for an hour.
     cli.eventually("health", 1, "; rolled back");
+    assert!(http_get(fleet.http(1), "/metrics").1.contains("lockstep_backup_rolled_back 1"));
 
     wait_until("the indexes catch up", 3 * WAIT_TIMEOUT, || {
         let current = cli.json("snapshot save current --force");

@@ -40,6 +40,8 @@ pub(crate) enum Handoff {
     DialStep { id: ConnectionId, result: Result<Channel, String>, output: Vec<u8> },
     /// See [`lockstep_core::Input::BackupWarning`].
     BackupWarning(String),
+    /// See [`lockstep_core::Input::DirectoryLost`].
+    DirectoryLost,
     /// A step of a namespace move, for one of the shard's cells.
     Step { cell: CellId, step: Vec<u8> },
     /// A scrape's query for the metrics of the namespaces.

@@ -17,7 +17,7 @@ use lockstep_shard::{
     DialTarget, Disk, Event, Host, LogEvent, Network, Observer, ReadMode, Shard, ShardExit,
 };
 use lockstep_wal::Log;
-use lockstep_wal::disk::DiskOp;
+use lockstep_wal::disk::{DiskOp, ShardId};
 use lockstep_wire::CellId;
 
 use super::handoff::Handoff;
@@ -95,6 +95,9 @@ impl<'d> SystemHost<'d> {
             .flat_map(|it| [(Port::Client, it.client), (Port::Peer, it.peer)]);
         let acceptors: io::Result<_> =
             listeners.map(|(port, fd)| Acceptor::new(port, fd, Arc::clone(&plan.ingress))).collect();
+        let mut disk =
+            LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?;
+        disk.open_segments(driver, ShardId(plan.shard)).map_err(kernel("cannot open the WAL"))?;
         Ok(SystemHost {
             shard: plan.shard,
             ingress: Arc::clone(&plan.ingress),
@@ -103,7 +106,7 @@ impl<'d> SystemHost<'d> {
             members: group(PEER_BUFFERS)?,
             acceptors: acceptors.map_err(kernel("cannot start the acceptor threads"))?,
             tls_layer: TlsLayer::new(plan.shard, plan.ingress.tls.clone()),
-            disk: LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?,
+            disk,
             opens_retried_at: Instant::now(),
             resolver: plan.resolver.clone(),
             connects: BTreeMap::new(),

@@ -224,7 +224,8 @@ impl SystemHost<'_> {
                 }
                 Ok(())
             }
-            Handoff::BackupWarning(_) if shard.is_stopping() => Ok(()),
+            Handoff::BackupWarning(_) | Handoff::DirectoryLost if shard.is_stopping() => Ok(()),
+            Handoff::DirectoryLost => shard.step_all(|_| Input::DirectoryLost, self),
             Handoff::BackupWarning(text) => shard.step_all(|_| Input::BackupWarning(&text), self),
         }
     }
