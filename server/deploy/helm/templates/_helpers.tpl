@@ -64,13 +64,19 @@ initialGroup={{ .Values.initialGroup }},cells={{ .Values.cells }},clusterDomain=
 {{- sortAlpha $pods | toJson }}
 {{- end }}
 
+{{/* Takes a quantity as a string, and returns its bytes, rounded up. The API server stores 1.1Gi as 1181116006400m. */}}
+{{- define "lockstep.bytes" -}}
+{{- $unit := regexFind "[A-Za-z]*$" . }}
+{{- $decimal := dict "m" 1e-3 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 }}
+{{- $binary := dict "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}
+{{- $bytes := get (merge $decimal $binary) $unit | required (printf "cannot read the size %s; use Mi or Gi" .) }}
+{{- mulf (trimSuffix $unit .) $bytes | ceil | int64 }}
+{{- end }}
+
 {{/* Takes a container's resources, and returns the MiB of memory that it is guaranteed. */}}
 {{- define "lockstep.memoryMib" -}}
 {{- $quantity := (.requests).memory | default (.limits).memory | required "resources needs a memory request or limit" | toString }}
-{{- $unit := regexFind "[A-Za-z]*$" $quantity }}
-{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
-{{- $bytes := get $units $unit | required (printf "cannot read the memory size %s; use Mi or Gi" $quantity) }}
-{{- div (mulf (trimSuffix $unit $quantity) $bytes | int64) 1048576 }}
+{{- div (include "lockstep.bytes" $quantity) 1048576 }}
 {{- end }}
 
 {{/* Takes `root` and a node's `settings`, and returns the cell quota that fits. See "Memory" in docs/design/shard.md. */}}

@@ -1,4 +1,4 @@
-{{- /* Rejects values that contradict each other or the existing volumes. */}}
+{{- /* Rejects values that contradict each other or the existing volumes and StatefulSets. */}}
 
 {{- $tls := .Values.tls }}
 {{- if gt (list .Values.insecure (or $tls.nodeSecret $tls.proxySecret) $tls.certManager.issuerRef | compact | len) 1 }}
@@ -40,6 +40,27 @@
     {{- fail (printf "%s may hold cells, but no pod would use it; install with the earlier groups and replicas" .name) }}
   {{- end }}
   {{- $groupsWithClaims = append $groupsWithClaims (get .labels "lockstep/group") }}
+{{- end }}
+
+{{- /* Kubernetes would refuse these changes halfway through an upgrade, which Helm 3 then cannot roll back. */}}
+{{- range $group := include "lockstep.groups" . | fromJsonArray }}
+  {{- $name := printf "%s-%s" (include "lockstep.name" $) $group.name }}
+  {{- range ((lookup "apps/v1" "StatefulSet" $.Release.Namespace $name).spec).volumeClaimTemplates }}
+    {{- $identity := get .metadata.annotations "lockstep/identity" }}
+    {{- $replicas := get .metadata.annotations "lockstep/replicas" }}
+    {{- $size := .spec.resources.requests.storage }}
+    {{- $class := .spec.storageClassName | default "" }}
+    {{- $error := "%s was created with %s, which Kubernetes cannot change; revert the change, or follow %q in docs/ops/kubernetes.md" }}
+    {{- if ne $identity (include "lockstep.identity" $) }}
+      {{- fail (printf $error $name $identity "Restore") }}
+    {{- else if ne (include "lockstep.bytes" $size) (include "lockstep.bytes" $group.storage.size) }}
+      {{- fail (printf $error $name (printf "storage.size %s" $size) "Add a group") }}
+    {{- else if ne $class ($group.storage.className | default "") }}
+      {{- fail (printf $error $name (printf "storage.className %q" $class) "Add a group") }}
+    {{- else if ne (int $replicas) (int $group.replicas) }}
+      {{- fail (printf $error $name (printf "replicas %s" $replicas) "Resize a group") }}
+    {{- end }}
+  {{- end }}
 {{- end }}
 
 {{- $initial := .Values.initialGroup }}

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import re
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from shell import DEPLOY, documented, run, wait
 
 CHART = DEPLOY / "helm"
 NODES = "-l app.kubernetes.io/component=node"
+JOBS = "-l 'app.kubernetes.io/component in (check, roll)'"
 ROLLS = "-l app.kubernetes.io/component=roll"
 # Longer than a pod takes to start and become ready.
 SETTLE_SECONDS = 25
@@ -109,6 +111,19 @@ class Release(contextlib.AbstractContextManager):
 
     def host(self, pod):
         return f"{pod}.{self.namespace}.svc.cluster.local"
+
+
+@contextlib.contextmanager
+def helm_version(major):
+    """Makes `helm` run version 3 or 4."""
+    original = os.environ["PATH"]
+    if major == 3:
+        os.environ["PATH"] = f"{os.environ['LOCKSTEP_KUBERNETES_HELM3']}:{original}"
+    try:
+        assert run("helm version --short").startswith(f"v{major}.")
+        yield
+    finally:
+        os.environ["PATH"] = original
 
 
 def is_rolled_out():

@@ -31,7 +31,7 @@ def resize(release):
     release.helm(roll={})
     release.verify("a group grows, and the initial members restart with the longer list")
     before = pod_ids()
-    assert "are forbidden" in release.helm(1, groups=groups("a"))
+    assert "created with replicas 4" in release.helm(1, groups=groups("a"))
     assert revision()
     assert pod_ids() == before
     lockstep("lockstep-a-0", "members remove lockstep-a-3")
