@@ -22,6 +22,7 @@ metadata:
   {{- include "lockstep.metadata" $roll | nindent 2 }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets], verbs: [list]}
+  - {apiGroups: [batch], resources: [jobs], verbs: [list]}
   - {apiGroups: [""], resources: [pods], verbs: [get, list]}
   - {apiGroups: [""], resources: [pods], verbs: [delete], resourceNames: {{ include "lockstep.pods" . }}}
   - {apiGroups: [""], resources: [pods/eviction], verbs: [create], resourceNames: {{ include "lockstep.pods" . }}}
@@ -45,6 +46,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   {{- include "lockstep.metadata" $check | nindent 2 }}
+    {{- include "lockstep.checkLabel" $group | nindent 4 }}
   annotations: {argocd.argoproj.io/hook: Sync}
 spec:
   {{- include "lockstep.jobLimits" $ | nindent 2 }}
@@ -52,7 +54,6 @@ spec:
     metadata:
       labels:
         {{- include "lockstep.podLabels" $check | nindent 8 }}
-        {{- include "lockstep.checkLabel" $group | nindent 8 }}
       annotations:
         {{- include "lockstep.nodeAnnotations" $group | nindent 8 }}
     spec:

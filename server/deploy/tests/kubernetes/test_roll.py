@@ -2,9 +2,10 @@
 
 import json
 
+import yaml
 from clients import Clients
-from cluster import get
-from release import NODES, Release, await_running, delete_pods, is_rolled_out, pod_ids, pods_of
+from cluster import create, get
+from release import CHART, JOBS, NODES, ROLLS, Release, await_running, delete_pods, is_rolled_out, pod_ids, pods_of
 from shell import run, wait
 
 
@@ -25,6 +26,29 @@ def roll_before_init(release):
     release.create(node=release.values["node"] | {"podAnnotations": {"changed": "yes"}})
     assert not before & pod_ids(NODES)
     print("ok: a change reaches nodes that wait for init", flush=True)
+
+
+def roll_without_check_pod(release):
+    """Starts the roll only after its check has ended and lost its pod, as it does when an autoscaler removes that host."""
+    def roll_after(condition, **limits):
+        values = release.values | {"roll": {"timeoutSeconds": 60}}
+        manifest = run(f"helm template lockstep {CHART} --no-hooks -f -", input=json.dumps(values))
+        objects = [it for it in yaml.safe_load_all(manifest) if it]
+        check, roll = [it for it in objects if it["kind"] == "Job"]
+        check["spec"] |= limits
+        run(f"kubectl delete job {JOBS} --cascade=foreground")
+        create([check])
+        run(f"kubectl wait job {JOBS} --for=condition={condition} --timeout 2m")
+        run(f"kubectl delete pod {JOBS}")
+        create([roll])
+        run(f"kubectl wait job {ROLLS} --for=jsonpath='{{.status.conditions[0].status}}'=True --timeout 3m")
+        return run(f"kubectl logs {ROLLS}")
+
+    log = roll_after("Complete")
+    assert "no node is outdated" in log, log
+    log = roll_after("Failed", activeDeadlineSeconds=0)
+    assert "did not pass its check (DeadlineExceeded)" in log, log
+    print("ok: the result of a check outlives its pod", flush=True)
 
 
 def upgrade_and_roll_back(release, clients):
@@ -85,6 +109,7 @@ def main():
     with Release("roll") as release:
         roll_before_init(release)
         check_permissions(release)
+        roll_without_check_pod(release)
         repair_two_crashed_pods(release)
         with Clients(release) as clients:
             release.add_group("b", "4-7")
