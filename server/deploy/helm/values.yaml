@@ -10,6 +10,21 @@ image:
 # The Kubernetes cluster's DNS domain. It is part of the nodes' addresses, so it cannot change later.
 clusterDomain: cluster.local
 
+# For every pod and container, including those of Jobs. Your keys are merged with these, and null removes a key.
+podSecurityContext:
+  runAsNonRoot: true
+  # On OpenShift, set these three to null. Elsewhere, the pods need an fsGroup to use their volumes and TLS keys.
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  # `node.seccompProfile` overrides this for the nodes and their checks.
+  seccompProfile: {type: RuntimeDefault}
+containerSecurityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
 tls:
   # Names of Secrets with the keys ca.crt, tls.crt and tls.key. The pods reload them without a restart.
   nodeSecret: ""

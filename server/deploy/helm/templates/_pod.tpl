@@ -47,17 +47,11 @@ serviceAccountName: {{ quote .settings.serviceAccountName }}
 {{- end }}
 {{- /* Service links would add variables that start with LOCKSTEP_. */}}
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  fsGroupChangePolicy: OnRootMismatch
-  {{- if and (eq .component "node") .settings.seccompProfile }}
-  seccompProfile: {type: Localhost, localhostProfile: {{ quote .settings.seccompProfile }}}
-  {{- else }}
-  seccompProfile: {type: RuntimeDefault}
-  {{- end }}
+{{- $security := .root.Values.podSecurityContext | default dict | deepCopy }}
+{{- if and (eq .component "node") .settings.seccompProfile }}
+  {{- $_ := set $security "seccompProfile" (dict "type" "Localhost" "localhostProfile" .settings.seccompProfile) }}
+{{- end }}
+securityContext: {{ toJson $security }}
 {{- with .root.Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
@@ -97,10 +91,7 @@ affinity: {{ toJson . }}
 
 {{- define "lockstep.containerDefaults" -}}
 terminationMessagePolicy: FallbackToLogsOnError
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
+securityContext: {{ .root.Values.containerSecurityContext | default dict | toJson }}
 {{- end }}
 
 {{/* The variables also serve commands under `kubectl exec`. */}}
