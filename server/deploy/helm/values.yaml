@@ -9,6 +9,8 @@ image:
 
 # The Kubernetes cluster's DNS domain. It is part of the nodes' addresses, so it cannot change later.
 clusterDomain: cluster.local
+# Listen on IPv6 instead of IPv4. Set this only if IPv6 is the primary address family of your pods and Services.
+ipv6: false
 
 # For every pod and container, including those of Jobs. Your keys are merged with these, and null removes a key.
 podSecurityContext:

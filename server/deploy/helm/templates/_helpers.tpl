@@ -22,6 +22,11 @@
 {{ include "lockstep.name" . }}-nodes.{{ include "lockstep.domain" . }}
 {{- end }}
 
+{{/* A node's IPv6 listener does not accept IPv4. */}}
+{{- define "lockstep.listenHost" -}}
+{{ if .Values.ipv6 }}[::]{{ else }}0.0.0.0{{ end }}
+{{- end }}
+
 {{/* The values that are fixed for the life of a volume. Each claim has them as an annotation. */}}
 {{- define "lockstep.identity" -}}
 initialGroup={{ .Values.initialGroup }},cells={{ .Values.cells }},clusterDomain={{ .Values.clusterDomain }}
@@ -138,9 +143,9 @@ cluster.cells = {{ $values.cells }}
 {{- with .settings.shards }}
 cluster.shards = {{ . }}
 {{- end }}
-listen.client = "0.0.0.0:7400"
-listen.peer = "0.0.0.0:7401"
-listen.http = "0.0.0.0:7402"
+listen.client = "{{ include "lockstep.listenHost" .root }}:7400"
+listen.peer = "{{ include "lockstep.listenHost" .root }}:7401"
+listen.http = "{{ include "lockstep.listenHost" .root }}:7402"
 {{- if $values.insecure }}
 insecure = true
 {{- else }}

@@ -36,7 +36,7 @@ spec:
         - {{- include "lockstep.container" $proxy | nindent 10 }}
           args:
             - proxy
-            - --listen=0.0.0.0:7410
+            - --listen={{ include "lockstep.listenHost" . }}:7410
             - --drain-delay=5s
             {{- /* The rest is for the program, the allocator and socket buffers. */}}
             - --memory-mib={{ div (mul 2 $memoryMib) 3 }}

@@ -13,9 +13,12 @@ from host import KUBELET_SYSCTLS
 from shell import DEPLOY, run, wait
 
 STATE = Path(os.environ["LOCKSTEP_KUBERNETES"])
-ADDRESS = "10.73.0.1"
-PODS = "10.74.0.0/16"
-SERVICES = "10.75.0.0/16"
+IS_IPV6 = os.environ.get("LOCKSTEP_KUBERNETES_IPV6") == "1"
+ADDRESS = "fd73::1" if IS_IPV6 else "10.73.0.1"
+URL_HOST = f"[{ADDRESS}]" if IS_IPV6 else ADDRESS
+GATEWAY = "fd73::2" if IS_IPV6 else "10.73.0.2"
+PODS = "fd74::/64" if IS_IPV6 else "10.74.0.0/16"
+SERVICES = "fd75::/112" if IS_IPV6 else "10.75.0.0/16"
 REGISTRY = "registry.example.com"
 
 
@@ -65,9 +68,9 @@ def isolate():
         ip link set lo up
         ip link add uplink up type veth peer name nowhere
         ip link set nowhere up
-        ip address add {ADDRESS}/24 dev uplink
-        ip route add default via 10.73.0.2
-        echo 1 > /proc/sys/net/ipv4/ip_forward
+        ip address add {ADDRESS}/{"64 nodad" if IS_IPV6 else "24"} dev uplink
+        ip route add default via {GATEWAY}
+        echo 1 > /proc/sys/net/{"ipv6/conf/all/forwarding" if IS_IPV6 else "ipv4/ip_forward"}
     """)
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[name]
@@ -81,7 +84,7 @@ def start_control_plane():
     run(f"""
         openssl genrsa -out accounts.key 2048
         echo {token},admin,admin,system:masters > tokens.csv
-        kubectl config set-cluster test --server https://{ADDRESS}:6443 --insecure-skip-tls-verify
+        kubectl config set-cluster test --server 'https://{URL_HOST}:6443' --insecure-skip-tls-verify
         kubectl config set-credentials test --token {token}
         kubectl config set-context test --cluster test --user test
         kubectl config use-context test
@@ -123,7 +126,11 @@ def load_roll_image():
         { ldd $programs || true; } | grep -oP '/\\S+(?= \\()' | sort -u | xargs cp --parents -t .
         for name in $(busybox --list | grep -vx busybox); do ln -s busybox "usr/local/bin/$name"; done
     """)
-    load_image("roll-image", yaml.safe_load((DEPLOY / "helm/values.yaml").read_text())["roll"]["image"], "kubectl")
+    tag, _, digest = yaml.safe_load((DEPLOY / "helm/values.yaml").read_text())["roll"]["image"].partition("@")
+    load_image("roll-image", tag, "kubectl")
+    if digest:
+        # containerd finds a pinned image by this name, and does not compare the digest with its contents.
+        run(f"ctr -n k8s.io images tag {tag} {tag.rpartition(':')[0]}@{digest}")
 
 
 def start_runtime():
