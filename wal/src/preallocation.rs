@@ -219,11 +219,14 @@ impl Log {
         };
     }
 
-    /// ENOSPC is recoverable while allocating a segment, and so is the absence of an obsolete file. All other
+    /// ENOSPC is recoverable while allocating a segment, and so is the absence of an unused file. All other
     /// errors are fatal.
     fn on_preallocation_error(&mut self, step: Step, error: DiskError) {
         let file = match step {
-            Step::CreateStaging | Step::FillZeros { .. } if error == DiskError::NoSpace => {
+            // A deleted directory is like a full one: the log uses its spares, and retries.
+            Step::CreateStaging | Step::FillZeros { .. }
+                if matches!(error, DiskError::NoSpace | DiskError::NotFound) =>
+            {
                 self.preallocator.is_low_on_space = true;
                 self.update_snapshot_interval(0);
                 self.preallocator.step = Some(Step::RemoveStaging);
@@ -231,7 +234,7 @@ impl Log {
             }
             // The file does not exist if its creation failed with ENOSPC, or the directory was emptied. The
             // log no longer needs it, and allocates a new segment if it lacks a spare.
-            Step::RemoveStaging | Step::RenameRetired(_) | Step::RemoveRetired(_)
+            Step::RemoveStaging | Step::RenameStaging | Step::RenameRetired(_) | Step::RemoveRetired(_)
                 if error == DiskError::NotFound =>
             {
                 self.preallocator.step = None;

@@ -29,7 +29,8 @@ pub enum SnapshotOutcome {
     },
     /// The whole file is durable. The snapshot takes effect once its snapshot record is durable too.
     Complete,
-    /// The disk is full and the partial file was removed. The caller may start over.
+    /// The disk is full, or someone has deleted the file or its directory. No partial file remains, and the
+    /// caller may start over.
     NoSpace,
 }
 
@@ -406,7 +407,7 @@ impl Log {
         }
     }
 
-    /// ENOSPC only aborts the snapshot. All other errors are fatal.
+    /// ENOSPC, or the deletion of the file or its directory, only aborts the snapshot. All other errors are fatal.
     fn on_snapshot_error(
         &mut self,
         cell: CellId,
@@ -417,7 +418,9 @@ impl Log {
     ) {
         let file = match step {
             // ENOSPC can also occur at the sync (delayed allocation) or the rename (directory growth).
-            Step::Create | Step::Write | Step::Sync | Step::Rename if error == DiskError::NoSpace => {
+            Step::Create | Step::Write | Step::Sync | Step::Rename
+                if matches!(error, DiskError::NoSpace | DiskError::NotFound) =>
+            {
                 let writer = self.snapshots.writers.get_mut(&cell);
                 if let Some(writer) = writer.filter(|writer| writer.generation == generation) {
                     writer.step = Step::RemoveStaging;

@@ -60,7 +60,7 @@ pub enum Input<'a> {
         /// The stored snapshot.
         snapshot: SnapshotId,
     },
-    /// Staging failed because the disk is full. The partial snapshot was discarded.
+    /// Staging failed because the disk is full or the file was deleted. The partial snapshot was discarded.
     SnapshotDropped {
         /// The discarded snapshot.
         snapshot: SnapshotId,

@@ -416,9 +416,9 @@ impl CellFindings {
         let voters = voters.count();
         let usable = reachable.iter().filter(|member| has_space(member.node)).count();
         let is_healthy = |member: &MemberInfo| {
-            let has_disk_fault = reply_from(members, member.node)
-                .is_some_and(|status| status.is_disk_stalled || status.is_directory_lost);
-            has_space(member.node) && !member.is_stalled && !has_disk_fault
+            let is_disk_stalled =
+                reply_from(members, member.node).is_some_and(|status| status.is_disk_stalled);
+            has_space(member.node) && !member.is_stalled && !is_disk_stalled
         };
         let healthy = reachable.iter().filter(|member| is_healthy(member)).count();
         let reachable = reachable.len();

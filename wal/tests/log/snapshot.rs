@@ -1,6 +1,6 @@
 //! Snapshot replacement is atomic: the old snapshot stays in effect until the new one is recorded.
 
-use lockstep_wal::disk::{Action, DiskError, FileName, Lane};
+use lockstep_wal::disk::{Action, DiskError, FileName, Lane, Storage};
 use lockstep_wal::layout::{BATCH_BYTES_MAX, SNAPSHOT_STRIDE_BYTES, SNAPSHOT_WRITE_BYTES_MAX};
 use lockstep_wal::memory::Fault;
 use lockstep_wal::{Failure, Lsn, RecordKind, SnapshotDone, SnapshotId, SnapshotOutcome};
@@ -347,6 +347,21 @@ fn cells_are_served_round_robin() {
     }
     let expected: Vec<_> = (0..4).flat_map(|write| cells.map(|cell| (cell, write))).collect();
     assert_eq!(written, expected);
+}
+
+#[test]
+fn deleted_staging_file_aborts_only_its_snapshot() {
+    let mut harness = Harness::new(1);
+    harness.entries(CELL, 1, 1..=3, 100);
+    let id = snapshot_id(1, 3);
+    harness.log.begin_snapshot(CELL, id);
+    harness.run_until_idle();
+    harness.disk.remove(FileName::SnapshotStaging { cell: CELL }).unwrap();
+    harness.log.write_snapshot(CELL, 0, true, b"state");
+    harness.run_until_idle();
+    assert_eq!(harness.log.poll_snapshot().map(|done| done.outcome), Some(SnapshotOutcome::NoSpace));
+    harness.write_snapshot(CELL, id, &contents(id));
+    assert_eq!(harness.snapshot_files(), [file(CELL, 3)]);
 }
 
 #[test]

@@ -34,7 +34,11 @@ impl Cell {
 
     pub(crate) fn on_snapshot_dropped(&mut self, snapshot: SnapshotId, now: Time, fx: &mut Effects) {
         if self.snapshots.is_writing() {
-            self.saves.reject_waiting(Status::NoSpace, "the leader has no disk space for a snapshot", fx);
+            self.saves.reject_waiting(
+                Status::NoSpace,
+                "the leader has no disk space for a snapshot, or its data directory is missing",
+                fx,
+            );
         }
         self.snapshots.on_dropped(snapshot, &mut self.table, &mut self.raft, now, fx);
     }

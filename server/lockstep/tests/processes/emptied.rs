@@ -8,6 +8,8 @@ use lockstep_wire::CellId;
 use crate::cli::Cli;
 use crate::cluster::Cluster;
 use crate::log::recycle_wal;
+use crate::nodes::connect;
+use crate::support::filler::Filler;
 use crate::support::groups::Fleet;
 use crate::support::http::http_get;
 
@@ -62,4 +64,21 @@ fn emptied_node_outlives_its_segments() {
     cluster.assert_converged(CellId(0));
     cluster.kill(0);
     Cli::of(&cluster).fails("serve --config node-1.toml", 70, "no superblock");
+}
+
+#[test]
+fn node_without_a_directory_fails_backups_until_it_has_one_again() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    cli.ok("lease acquire /ls/a/kept --ttl 1h --key-file key");
+    fs::rename(&cluster.nodes[0].data, cli.path("moved")).unwrap();
+    cli.fails("snapshot save backup", 74, "see `lockstep status`");
+    cli.eventually("status", 0, "data directory lost");
+    // The WAL runs out of segments.
+    let mut filler = Filler::new(connect(&cluster, CellId(0)), CellId(0)).unwrap();
+    assert!((0..10_000).any(|_| filler.fill().is_err()));
+    fs::create_dir(&cluster.nodes[0].data).unwrap();
+    cli.eventually("snapshot save backup", 0, "");
+    cli.eventually("lock /ls/a/new -- true", 0, "");
+    cli.ok("lease renew --key-file key");
 }

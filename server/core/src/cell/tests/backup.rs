@@ -280,7 +280,10 @@ fn save_fails_on_full_disk() {
     let mut harness = Harness::serving(1);
     let a = harness.connect(1);
     harness.fill_disk(1, true);
-    assert_eq!(harness.call(a, begin()), ["NO_SPACE (the leader has no disk space for a snapshot)"]);
+    assert_eq!(
+        harness.call(a, begin()),
+        ["NO_SPACE (the leader has no disk space for a snapshot, or its data directory is missing)"]
+    );
     harness.fill_disk(1, false);
     harness.submit(a, begin());
     assert_eq!(harness.take_replies(a), [""; 0], "the snapshot is retried after 1 s");
