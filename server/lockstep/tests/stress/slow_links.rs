@@ -70,7 +70,8 @@ fn measure(network: &Network, cluster: &Cluster, round: &str) -> Outcome {
     let before = network.received_bytes(FOLLOWERS[0]);
     let mut config = Config::new([cluster.nodes[0].client.to_string()]);
     config.credentials.tls.clone_from(&cluster.tls);
-    let connect = async || Client::connect(config.clone()).await.expect("a client connects");
+    // The thread that clients share may be in another network namespace.
+    let connect = async || Client::connect_on_new_thread(config.clone()).await.expect("a client connects");
     let burst_duration = Cell::new(Duration::ZERO);
     let kept = block_on(async {
         let holder = connect().await;
