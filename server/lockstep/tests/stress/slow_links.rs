@@ -83,7 +83,7 @@ fn measure(network: &Network, cluster: &Cluster, round: &str) -> Outcome {
             let start = Instant::now();
             join_all(writes.map(async |(number, writer)| {
                 let lock = writer.lock(lock_name(round, number)).value([7; 1_024]);
-                lock.lease(100 * TTL).acquire().await.expect("the lock is free");
+                let _lease = lock.lease(100 * TTL).acquire().await.expect("the lock is free");
             }))
             .await;
             burst_duration.set(start.elapsed());
