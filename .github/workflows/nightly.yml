@@ -13,9 +13,17 @@ jobs:
   nightly:
     uses: ./.github/workflows/script.yml
     with:
-      commands: bash .ci/nightly --except long-run
+      commands: bash .ci/nightly --except long-run properties latency load coverage-marks
       cache: nightly
       timeout-minutes: 300
+
+  # These steps share a build that no other step uses.
+  workspace:
+    uses: ./.github/workflows/script.yml
+    with:
+      commands: bash .ci/nightly properties latency load coverage-marks
+      cache: workspace
+      timeout-minutes: 90
 
   long-run:
     uses: ./.github/workflows/script.yml

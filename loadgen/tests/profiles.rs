@@ -1,5 +1,5 @@
 //! Runs every profile at a small size, against `lockstep` processes. These tests take minutes and need
-//! io_uring, so `.ci/run` runs them instead of `cargo test`.
+//! io_uring, so `.ci/nightly load` runs them instead of `cargo test`.
 //!
 //! With `--disk .`, the generator starts its own cluster in the test's directory.
 

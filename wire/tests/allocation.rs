@@ -139,7 +139,7 @@ fn oversized_frame_is_not_buffered() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(ProptestConfig::with_cases(lockstep_cases::count(2_000)))]
 
     #[test]
     fn decoding_any_bytes_allocates_nothing(

@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn every_target_passes_a_short_run() {
         for target in Target::ALL {
-            for case in 0..target.share(2_000) {
+            for case in 0..target.share(lockstep_cases::count(2_000).into()) {
                 if let Err(failure) = run(target, case) {
                     panic!("{failure}");
                 }

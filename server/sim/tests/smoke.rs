@@ -10,9 +10,14 @@ use lockstep_sim::world::plan::Plan;
 use lockstep_sim::world::trace::Trace;
 use lockstep_wire::mutant::Mutant;
 
+/// The simulated time for which a run injects faults.
+fn fault_ms() -> u64 {
+    lockstep_cases::count(5_000).into()
+}
+
 #[test]
 fn runs_are_deterministic() {
-    let plan = Plan { fault_duration: 5_000_000_000, ..Plan::from_seed(60) };
+    let plan = Plan { fault_duration: fault_ms() * 1_000_000, ..Plan::from_seed(60) };
     let traced = run_twice(&plan).unwrap_or_else(|failure| panic!("{failure}"));
     let silent = run_plan(&plan, Trace::silent()).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!(silent.hash, traced.hash, "tracing does not affect the hash");
@@ -22,7 +27,7 @@ fn runs_are_deterministic() {
 fn runs_are_deterministic_across_processes() {
     let trace = |seed: &str| {
         let program = env!("CARGO_BIN_EXE_lockstep-sim");
-        let arguments = ["--seed", seed, "--trace", "--set", "safety_ms=5000"];
+        let arguments = ["--seed", seed, "--trace", "--set", &format!("safety_ms={}", fault_ms())];
         let output = Command::new(program).args(arguments).output().expect("the program starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         output.stdout

@@ -135,6 +135,8 @@ fn truncation_shares_batch_with_next_record() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(lockstep_cases::count(256)))]
+
     #[test]
     fn batch_round_trips(
         payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..2_000), 0..40)

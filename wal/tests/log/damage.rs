@@ -261,7 +261,7 @@ fn misdirected_write_is_detected() {
 #[test]
 fn write_faults_never_invent_or_reorder_entries() {
     let mut rejected = 0;
-    for seed in 0..150 {
+    for seed in lockstep_cases::seeds(150) {
         let mut harness = Harness::new(seed);
         harness.run_until_idle();
         harness.disk.set_rates(FaultRates {
@@ -291,7 +291,10 @@ fn write_faults_never_invent_or_reorder_entries() {
             }
         }
     }
-    assert!((10..140).contains(&rejected), "expected both outcomes, {rejected} rejected");
+    assert!(
+        (10..140).contains(&rejected) || !lockstep_cases::checks_coverage(),
+        "expected both outcomes, {rejected} rejected"
+    );
 }
 
 #[test]
@@ -319,7 +322,7 @@ fn corruption_found_by_read_stops_the_log() {
 #[test]
 fn corruption_never_silently_loses_or_changes_entries() {
     let harness = rotated();
-    for seed in 0..150 {
+    for seed in lockstep_cases::seeds(150) {
         let mut harness = harness.fork(seed);
         harness.disk.corrupt_any_segment(&mut harness.rng).unwrap();
         // Flips in a spare or past the tail are harmless. A flip in the last batch looks like a torn write.

@@ -83,7 +83,7 @@ fn staged_truncation_releases_nothing() {
     let mut crashes = 0;
     while harness.log.durable() < last {
         harness.submit_all();
-        for seed in 0..4 {
+        for seed in lockstep_cases::seeds(4) {
             let mut crashed = harness.fork(seed);
             let recovered = crashed.power_cycle();
             let is_truncated = recovered.last().is_some_and(|(lsn, _)| *lsn >= last);
@@ -97,7 +97,7 @@ fn staged_truncation_releases_nothing() {
         let (ticket, _) = ops.iter().find(|(_, op)| op.lane != Lane::Commit).or(ops.first()).unwrap();
         harness.complete(*ticket);
     }
-    assert!(crashes > 40, "{crashes} crashes");
+    assert!(crashes > 10 * lockstep_cases::count(4), "{crashes} crashes");
 }
 
 #[test]
@@ -427,9 +427,12 @@ fn run_workload(seed: u64) -> u64 {
 #[test]
 fn log_stays_within_size_bound() {
     let mut live_max = 0;
-    for seed in 0..40 {
+    for seed in lockstep_cases::seeds(40) {
         let outcome = std::panic::catch_unwind(|| run_workload(seed));
         live_max = live_max.max(outcome.unwrap_or_else(|_| panic!("seed {seed} fails")));
     }
-    assert!(live_max > 2 * SNAPSHOT_SEGMENTS + 1, "the workload never approached the bound: {live_max}");
+    assert!(
+        live_max > 2 * SNAPSHOT_SEGMENTS + 1 || !lockstep_cases::checks_coverage(),
+        "the workload never approached the bound: {live_max}"
+    );
 }

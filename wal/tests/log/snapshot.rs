@@ -116,7 +116,7 @@ fn crash_at_any_operation_leaves_the_old_snapshot_or_the_new_one() {
         let mut has_more = true;
         let mut operations = 0;
         while has_more {
-            for seed in 0..12 {
+            for seed in lockstep_cases::seeds(12) {
                 let mut history = Replacement::new(seed, is_installed);
                 has_more = history.run(operations);
                 // Crash with the next operations in flight.
@@ -146,7 +146,7 @@ fn crash_at_any_operation_leaves_the_old_snapshot_or_the_new_one() {
 #[test]
 fn interrupted_recovery_keeps_retained_snapshot() {
     for changes in 0..12 {
-        for seed in 0..6 {
+        for seed in lockstep_cases::seeds(6) {
             let mut history = Replacement::new(seed, false);
             history.run(6);
             history.harness.disk.lose_power(&mut history.harness.rng);

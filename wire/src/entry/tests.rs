@@ -24,7 +24,7 @@ fn hex(bytes: &[u8]) -> String {
 #[test]
 fn every_command_round_trips_and_has_exactly_its_length() {
     let mut kinds = BTreeSet::new();
-    for seed in 0..5_000 {
+    for seed in lockstep_cases::seeds(5_000) {
         let mut rng = Rng::new(seed);
         let command = Command::arbitrary(&mut rng);
         let mut payload = encoded(&command);
@@ -36,7 +36,9 @@ fn every_command_round_trips_and_has_exactly_its_length() {
         payload.push(0);
         assert_eq!(Command::decode(&payload), Err(DecodeError::Trailing { bytes: 1 }), "seed {seed}");
     }
-    assert_eq!(kinds, (0..=u16::MAX).filter(|kind| Command::kind_name(*kind).is_some()).collect());
+    if lockstep_cases::checks_coverage() {
+        assert_eq!(kinds, (0..=u16::MAX).filter(|kind| Command::kind_name(*kind).is_some()).collect());
+    }
 }
 
 #[test]

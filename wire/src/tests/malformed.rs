@@ -365,7 +365,8 @@ fn single_byte_changes_decode_canonically_or_fail() {
         with_frame(&message.encode(), |frame| {
             let mut body = frame.body.to_vec();
             for offset in 0..body.len() {
-                for value in 0..=u8::MAX {
+                // Small values come first, because they are the valid tags and lengths.
+                for value in (0..=u8::MAX).take(lockstep_cases::count(256) as usize) {
                     let original = std::mem::replace(&mut body[offset], value);
                     decode_and_compare(frame.header.kind, &body);
                     body[offset] = original;
@@ -376,7 +377,7 @@ fn single_byte_changes_decode_canonically_or_fail() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(ProptestConfig::with_cases(lockstep_cases::count(2_000)))]
 
     #[test]
     fn arbitrary_bytes_decode_canonically_or_fail(

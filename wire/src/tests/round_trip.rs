@@ -73,7 +73,7 @@ pub(super) fn message(rng: &mut Rng) -> Message<'static> {
 #[test]
 fn every_message_round_trips() {
     let mut kinds = BTreeSet::new();
-    for seed in 0..20_000 {
+    for seed in lockstep_cases::seeds(20_000) {
         let message = message(&mut Rng::new(seed));
         let bytes = message.encode();
         with_frame(&bytes, |frame| {
@@ -84,6 +84,9 @@ fn every_message_round_trips() {
         });
     }
     for kind in all_kinds() {
-        assert!(kinds.contains(&kind), "kind {kind:#06x} was never generated");
+        assert!(
+            kinds.contains(&kind) || !lockstep_cases::checks_coverage(),
+            "kind {kind:#06x} was never generated"
+        );
     }
 }

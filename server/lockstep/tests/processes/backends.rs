@@ -57,7 +57,7 @@ fn cluster_on_epoll_survives_a_leader_crash() {
     cluster.start_all();
     let cell = CellId(1);
     let leader = cluster.leader(cell);
-    let load = Load::start(&cluster.endpoints(), "load");
+    let load = Load::start_light(&cluster.endpoints(), "load");
     load.await_successes(100);
     assert!(cluster.kill(leader).contains("io=epoll"));
     load.await_successes(100);

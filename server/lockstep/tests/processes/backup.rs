@@ -88,7 +88,7 @@ fn save_continues_on_new_leader_after_freeze() {
 fn backup_under_load_restores_above_every_token() {
     let mut cluster = Cluster::start(3);
     let cli = Cli::of(&cluster);
-    let load = Load::start(&cluster.endpoints(), "load");
+    let load = Load::start_light(&cluster.endpoints(), "load");
     recycle_wal(&cluster, cluster.leader(CELL));
     // The worker sends no keep-alives, so open its session after the recycling, which can take a minute.
     let mut old = Worker::start(&cluster, CELL, 10);
@@ -108,6 +108,7 @@ fn backup_under_load_restores_above_every_token() {
         format!("ok: 1 snapshot, {} bytes\n", number(&saved["bytes"]))
     );
     cli.fails("snapshot save backup", 70, "already exists");
+    load.await_successes(20);
     let again = &cli.json("snapshot save --force backup")["snapshots"][0];
     assert!(number(&again["index"]) > number(&saved["index"]));
     std::os::unix::fs::symlink("/dev/zero", cli.path("link")).expect("create link");
@@ -329,7 +330,7 @@ fn invalid_restore_is_rejected_without_changes() {
 fn save_during_failover_completes_or_leaves_no_file() {
     let mut cluster = Cluster::start(3);
     let cli = Cli::of(&cluster);
-    let load = Load::start(&cluster.endpoints(), "load");
+    let load = Load::start_light(&cluster.endpoints(), "load");
     load.await_successes(200);
     let mut saved = 0;
     for round in 0..4 {

@@ -19,7 +19,7 @@ use crate::connection::leader;
 use crate::dev::start_dev;
 use crate::nodes::configure;
 use crate::process::{Process, SINGLE_CELL};
-use crate::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
+use crate::{PROGRAM, WAIT_TIMEOUT, directory, short_ttl_s, wait_until};
 
 const NAME: &str = "/ls/demo/job";
 const TRY_LOCK: &str = "lock /ls/demo/job --try -- true";
@@ -93,7 +93,8 @@ fn command_is_killed_before_lock_is_regranted() {
     leader(&[direct], CellId(0), WAIT_TIMEOUT);
     for script in ["sleep 60", "trap 'echo got-term' TERM; while :; do sleep 0.05; done"] {
         let relay = Relay::start(cluster.nodes[0].client, direct);
-        let mut holder = cli.spawn(&format!("lock {NAME} --ttl 2s -- sh -c echo $$; {script}"));
+        let mut holder =
+            cli.spawn(&format!("lock {NAME} --ttl {}s -- sh -c echo $$; {script}", short_ttl_s(2)));
         let child = printed_number(&holder);
         relay.cut();
         assert_dead_at_next_grant(&cli.at(&[direct]), child);
@@ -173,35 +174,38 @@ impl Drop for Relay {
     }
 }
 
-/// Whether `lockstep lock` is killed or paused, or its supervisor is killed, the whole process tree is dead
-/// before the next grant. This includes a grandchild that ignores SIGTERM.
 #[test]
 fn no_descendant_outlives_the_lock() {
+    // Each case waits for a TTL, so they run at the same time.
+    std::thread::scope(|scope| {
+        scope.spawn(|| check_descendants_die("sh worker", Signal::KILL, Victim::Holder));
+        scope.spawn(|| check_descendants_die("sh worker", Signal::XCPU, Victim::Holder));
+        scope.spawn(|| check_descendants_die("sh worker", Signal::STOP, Victim::Holder));
+        // `timeout` creates its own process group.
+        scope.spawn(|| check_descendants_die("timeout 60 sh worker", Signal::KILL, Victim::Holder));
+        scope.spawn(|| check_descendants_die("timeout 60 sh worker", Signal::KILL, Victim::Supervisor));
+    });
+}
+
+/// Whether `lockstep lock` is killed or paused, or its supervisor is killed, the whole process tree is dead
+/// before the next grant. This includes a grandchild that ignores SIGTERM.
+#[track_caller]
+fn check_descendants_die(script: &str, signal: Signal, victim: Victim) {
     let cluster = Cluster::start(1);
     let cli = Cli::of(&cluster);
-    cli.write("worker", "trap '' TERM; echo $$; while :; do sleep 0.02; done");
-    // `timeout` creates its own process group.
-    for (script, signal, victim) in [
-        ("sh worker", Signal::KILL, Victim::Holder),
-        ("sh worker", Signal::XCPU, Victim::Holder),
-        ("sh worker", Signal::STOP, Victim::Holder),
-        ("timeout 60 sh worker", Signal::KILL, Victim::Holder),
-        ("timeout 60 sh worker", Signal::KILL, Victim::Supervisor),
-    ] {
-        println!("{script}: {signal:?} to the {victim:?}");
-        let mut holder = cli.spawn(&format!("lock {NAME} --ttl 1s -- sh -c {script}; true"));
-        let worker = printed_number(&holder);
-        assert!(is_alive(worker));
-        match victim {
-            Victim::Holder => holder.signal(signal),
-            Victim::Supervisor => {
-                rustix::process::kill_process(child_of(holder.id()), signal).expect("the process runs");
-            }
+    cli.write("worker", "trap '' TERM; echo $$; exec sleep 60");
+    let mut holder = cli.spawn(&format!("lock {NAME} --ttl {}s -- sh -c {script}; true", short_ttl_s(1)));
+    let worker = printed_number(&holder);
+    assert!(is_alive(worker));
+    match victim {
+        Victim::Holder => holder.signal(signal),
+        Victim::Supervisor => {
+            rustix::process::kill_process(child_of(holder.id()), signal).expect("the process runs");
         }
-        assert_dead_at_next_grant(&cli, worker);
-        holder.signal(Signal::CONT);
-        holder.wait(WAIT_TIMEOUT).expect("the process exits");
     }
+    assert_dead_at_next_grant(&cli, worker);
+    holder.signal(Signal::CONT);
+    holder.wait(WAIT_TIMEOUT).expect("the process exits");
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -237,10 +241,10 @@ fn respawning_command_dies_with_its_lock() {
     // The chain ends by itself when the directory is gone.
     cli.write("link", "trap '' TERM\necho x >> ticks && timeout 60 sh link &\n");
     let ticks = || cli.path("ticks").metadata().map_or(0, |file| file.len());
-    let mut holder = cli.spawn(&format!("lock {NAME} --ttl 1s -- sh -c sh link; sleep 60"));
+    let mut holder = cli.spawn(&format!("lock {NAME} --ttl {}s -- sh -c sh link; sleep 60", short_ttl_s(1)));
     wait_until("the chain runs", WAIT_TIMEOUT, || (ticks() > 40).then_some(()));
     holder.kill();
-    cli.ok(&format!("lock {NAME} --wait 10s -- true"));
+    cli.ok(&format!("lock {NAME} --wait 15s -- true"));
     let seen = ticks();
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(ticks(), seen, "the command is still running");
@@ -320,7 +324,7 @@ fn waiter_suspended_past_ttl_requeues() {
     let cli = Cli::of(&cluster);
     let holder = cli.spawn(&format!("lock {NAME} -- sh -c {AWAIT_GATE}"));
     cli.await_count(NAME, "holders_total", 1);
-    let waiter = cli.spawn(&format!("lock {NAME} --ttl 1s -- echo ran"));
+    let waiter = cli.spawn(&format!("lock {NAME} --ttl {}s -- echo ran", short_ttl_s(1)));
     cli.await_count(NAME, "waiters_total", 1);
     waiter.freeze();
     cli.await_count(NAME, "waiters_total", 0);

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use lockstep_client::Client;
+use lockstep_local::latency::latency_limit;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{AdminRequest, Need, Request};
@@ -224,19 +225,21 @@ fn stopping_node_forwards_until_its_clients_have_moved_or_a_second_signal() {
     let old = cluster.leader(CELL);
     let client = block_on(Client::connect(client_config(&[cluster.nodes[old].client]))).unwrap();
     let guard = block_on(client.lock(NAME).acquire()).unwrap();
+    // Clients can delay the exit for 20 s.
+    let exit_limit = latency_limit(Duration::from_secs(10));
     let started = std::time::Instant::now();
     stop(&mut cluster, old);
-    assert!(started.elapsed() < Duration::from_secs(10), "the library moves at once");
+    assert!(started.elapsed() < exit_limit, "the library moves at once");
     cluster.start_node(old);
 
     let _stuck = stream(&cluster, old);
     cluster.process(old).signal(Signal::TERM);
-    assert!(cluster.wait(old, Duration::from_secs(10)).0.success(), "the node waits only while clients move");
+    assert!(cluster.wait(old, exit_limit).0.success(), "the node waits only while clients move");
     cluster.start_node(old);
 
     let mut stubborn = stream(&cluster, old);
     let slow: Vec<_> = (0..40).map(|_| stream(&cluster, old)).collect();
-    std::thread::spawn(|| {
+    let leaving = std::thread::spawn(|| {
         slow.into_iter().for_each(|_stream| std::thread::sleep(Duration::from_millis(500)))
     });
     cluster.process(old).signal(Signal::TERM);
@@ -245,7 +248,8 @@ fn stopping_node_forwards_until_its_clients_have_moved_or_a_second_signal() {
     std::thread::sleep(Duration::from_secs(4));
     assert_eq!(holders(&mut stubborn, NAME).len(), 1);
     cluster.process(old).signal(Signal::TERM);
-    assert!(cluster.wait(old, Duration::from_secs(10)).0.success());
+    assert!(cluster.wait(old, exit_limit).0.success());
+    assert!(!leaving.is_finished(), "the second signal ends the wait for clients");
     block_on(guard.release()).unwrap();
 }
 

@@ -10,7 +10,7 @@ use crate::support::groups::Fleet;
 #[test]
 fn cluster_grows_and_merges_under_load() {
     let mut fleet = Fleet::start(3, 2);
-    let load = Load::start(&[fleet.client(1)], &fleet.namespace(1));
+    let load = Load::start_light(&[fleet.client(1)], &fleet.namespace(1));
     load.await_successes(50);
     let output = fleet.move_cells(1, "1", &[4, 5, 6]);
     assert!(

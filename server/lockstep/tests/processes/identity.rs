@@ -9,7 +9,7 @@ use lockstep_wire::{CellId, Incarnation, MemberChange, NodeId, Status};
 use crate::cli::{Cli, await_stderr};
 use crate::cluster::{Cluster, NodeSpec, SEGMENT_MIB, config, free_port, mark_joining};
 use crate::hostile::node_state;
-use crate::nodes::{configure, connect};
+use crate::nodes::{configure, connect, start_steady_cluster};
 use crate::process::{Process, SINGLE_CELL, format};
 use crate::worker::Worker;
 use crate::{WAIT_TIMEOUT, wait_until};
@@ -17,7 +17,7 @@ use crate::{WAIT_TIMEOUT, wait_until};
 const CELL: CellId = CellId(0);
 const WRONG_DIRECTORY: &str = "a different data directory than the member";
 /// Longer than the election timeout, so that a disturbance would show.
-const OBSERVATION: Duration = Duration::from_millis(1_500);
+const OBSERVATION: Duration = Duration::from_secs(3);
 
 /// Starts a node outside the cluster, from the directory `stray`. It lists itself in place of the node `id`,
 /// or joins if there is none.
@@ -43,10 +43,11 @@ fn format_stray(cluster: &Cluster, id: u16) {
 
 #[test]
 fn stray_node_with_member_id_does_not_disturb_member() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     let mut worker = Worker::start(&cluster, CELL, 20);
     let healthy = (cluster.leader(CELL) + 1) % 3;
     let id = cluster.nodes[healthy].id;
+    cluster.await_caught_up(healthy, CELL);
     let before = cluster.node_status(healthy, CELL).expect("no reply");
     format_stray(&cluster, id);
     let stray = start_stray(&cluster, id, free_port());
@@ -129,7 +130,7 @@ fn joining_node_is_rejected_once_its_id_is_taken() {
 /// A member's address leads to a node of another cluster.
 #[test]
 fn node_of_another_cluster_is_rejected() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     let mut worker = Worker::start(&cluster, CELL, 5);
     let leader = cluster.leader(CELL);
     let replaced = (leader + 1) % 3;

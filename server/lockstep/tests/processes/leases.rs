@@ -10,6 +10,7 @@ use crate::cli::{Cli, await_stderr, await_stdout, expect_exit, finish};
 use crate::cluster::Cluster;
 use crate::nodes::kill_all;
 use crate::process::Signal;
+use crate::short_ttl_s;
 
 const NAME: &str = "/ls/ci/deploy";
 
@@ -163,7 +164,7 @@ fn bad_ttls_and_keys_get_specific_errors_and_take_no_lock() {
     cli.fails(&acquire("data-1"), 2, "not a regular file");
     cli.fails(&acquire("missing/key"), 2, "cannot use key file");
 
-    cli.ok("lease acquire /ls/ci/deploy --key-file key --ttl 2s");
+    cli.ok(&format!("lease acquire {NAME} --key-file key --ttl {}s", short_ttl_s(2)));
     let text = cli.read("key");
     cli.write("wrong", &text.replace("\"key\":\"", "\"key\":\"0"));
     cli.write("unconfirmed", text.lines().next().unwrap());
@@ -199,7 +200,8 @@ fn graceful_revoke_waits_for_the_command() {
 fn max_hold_stops_the_command_and_leaves_the_lock_delay() {
     let cluster = Cluster::start(1);
     let cli = Cli::of(&cluster);
-    cli.expect("lock /ls/ci/deploy --max-hold 2s --lock-delay 1m -- sleep 60", 76, "reached --max-hold");
+    let line = format!("lock {NAME} --max-hold {}s --lock-delay 1m -- sleep 60", short_ttl_s(2));
+    cli.expect(&line, 76, "reached --max-hold");
     cli.await_count(NAME, "delays_total", 1);
     cli.expect(&acquire("key --wait 100ms"), 75, "blocked by a lock-delay");
 }

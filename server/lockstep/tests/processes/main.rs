@@ -49,5 +49,5 @@ mod watching;
 
 use support::{
     PROGRAM, WAIT_TIMEOUT, block_on, cli, cluster, connection, dev, directory, env_number, load, log, nodes,
-    process, session, wait_until, worker,
+    process, session, short_ttl_s, wait_until, worker,
 };

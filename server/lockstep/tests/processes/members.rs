@@ -108,7 +108,7 @@ fn timed_out_removal_reports_unknown_outcome() {
 #[test]
 fn moved_member_is_reached_at_new_address() {
     let mut cluster = Cluster::start(3);
-    let load = Load::start(&cluster.endpoints(), "load");
+    let load = Load::start_light(&cluster.endpoints(), "load");
     load.await_successes(20);
     let moved = (cluster.leader(CELL) + 1) % 3;
     let id = cluster.nodes[moved].id;
@@ -232,7 +232,7 @@ fn replace_resumes_after_the_last_promotion() {
 #[test]
 fn replace_handles_leader_and_resumes_after_interruption() {
     let mut cluster = start_cluster(3, layout(2, 2));
-    let load = Load::start(&cluster.endpoints(), "load");
+    let load = Load::start_light(&cluster.endpoints(), "load");
     load.await_successes(50);
     let old = cluster.leader(CELL);
     let old_id = cluster.nodes[old].id;

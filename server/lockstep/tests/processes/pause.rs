@@ -85,7 +85,10 @@ fn paused_leader_is_replaced_and_acknowledges_nothing_on_resume() {
 
 /// Passes the endpoint to `holder_process`, which does nothing if this is unset.
 const HOLDER_ENV: &str = "LOCKSTEP_TEST_HOLDER";
-const HOLDER_TTL: Duration = Duration::from_secs(1);
+
+fn holder_ttl() -> Duration {
+    Duration::from_secs(crate::short_ttl_s(1).into())
+}
 
 /// Not a real test: a subprocess that holds a lock while its parent pauses it. It prints `held TOKEN`, then
 /// the guard's state for each input line, and finally whether the hold expired.
@@ -95,7 +98,7 @@ fn holder_process() {
     let endpoint: SocketAddr = endpoint.parse().expect("an address");
     block_on(async {
         let client = Client::connect(client_config(&[endpoint])).await.expect("a client");
-        let session = client.open_session(NAME, HOLDER_TTL).await.expect("a session");
+        let session = client.open_session(NAME, holder_ttl()).await.expect("a session");
         let guard = session.acquire(NAME).await.expect("the lock");
         println!("\nheld {}", guard.token().expect("the lock is held"));
         // Blocking is fine here, because the client library runs on its own thread.
@@ -132,11 +135,14 @@ fn holder_paused_past_ttl_detects_loss() {
     let pid = Pid::from_child(&child);
     kill_process(pid, Signal::STOP).expect("SIGSTOP failed");
     let stopped = Instant::now();
+    wait_until("the holder expires", latency_limit(Duration::from_secs(4)), || {
+        holders(&mut connection, NAME).is_empty().then_some(())
+    });
     let token = RawSession::open(&mut connection, "other", 30_000).lock(&mut connection, NAME, b"");
     let freed = stopped.elapsed();
     assert!(token > old_token);
     // The last keep-alive may precede the pause by up to TTL/3 plus jitter.
-    assert!(freed >= HOLDER_TTL / 2, "freed after {freed:?}, with a TTL of {HOLDER_TTL:?}");
+    assert!(freed >= holder_ttl() / 2, "freed after {freed:?}, with a TTL of {:?}", holder_ttl());
 
     input.write_all(b"?\n").expect("write failed");
     kill_process(pid, Signal::CONT).expect("SIGCONT failed");

@@ -28,7 +28,7 @@ fn leaders_follow_priorities_across_transfers_and_restarts() {
         cli.write(file, &format!("leader_priority = 2\n{}", cli.read(file)));
     }
     cluster.start_all();
-    let load = Load::start(&cluster.endpoints(), "load");
+    let load = Load::start_light(&cluster.endpoints(), "load");
     await_shares(&cluster, [0, 2, 2]);
     cli.eventually("health", 0, "healthy: all 4 cells");
 

@@ -2,7 +2,7 @@
 
 use lockstep_wire::CellId;
 
-use crate::cli::{Cli, await_stderr, await_stdout, number};
+use crate::cli::{Cli, await_stderr, number};
 use crate::cluster::Cluster;
 use crate::nodes::{await_retired, kill_all};
 
@@ -152,25 +152,4 @@ fn new_cluster_starts_above_the_fences_of_an_earlier_one() {
     let fence = first_fence(&Cli::of(&earlier), "earlier");
     let later = Cluster::start(1);
     assert!((fence + 1..1 << 46).contains(&first_fence(&Cli::of(&later), "later")));
-}
-
-#[test]
-fn rollback_of_all_nodes_raises_fences_and_reloads_watchers() {
-    let mut cluster = Cluster::start(1);
-    let cli = Cli::of(&cluster);
-    write_entries(&cluster);
-    cluster.kill(0);
-    copy_directory(&cluster, 0);
-    cluster.start_all();
-    write_entries(&cluster);
-    let fence = first_fence(&cli, "forgotten");
-    let watch = cli.spawn("watch /ls/demo/job");
-    await_stdout(&watch, "forgotten");
-    // A younger copy looks like a restart.
-    std::thread::sleep(std::time::Duration::from_secs(31));
-    cluster.kill(0);
-    start_from_copy(&mut cluster, 0);
-    await_stdout(&watch, ": 0 held");
-    assert!(first_fence(&cli, "current") > fence);
-    await_stdout(&watch, "current");
 }

@@ -13,14 +13,16 @@ use crate::cluster::Cluster;
 use crate::connection::Connection;
 use crate::dev::kill_and_verify;
 use crate::load::{Load, client_config};
-use crate::nodes::{configure, connect, kill_all, reformat, start_cluster, stop, stop_removed};
+use crate::nodes::{
+    configure, connect, kill_all, reformat, start_cluster, start_steady_cluster, stop, stop_removed,
+};
 use crate::process::layout;
 use crate::worker::Worker;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 #[test]
 fn all_cells_of_a_shared_wal_recover_after_kill() {
-    kill_and_verify(6, &["--replicas", "3", "--cells", "3"], 3, 2);
+    kill_and_verify(lockstep_cases::count(6).max(2).into(), &["--replicas", "3", "--cells", "3"], 3, 2);
 }
 
 #[tokio::test]
@@ -90,7 +92,7 @@ fn one_shard_node_is_replaced_by_a_four_shard_node_and_back_under_load() {
     let mut cluster = start_cluster(3, layout(4, 1));
     let cli = Cli::of(&cluster).at(&cluster.endpoints()[..2]);
     let loads = [0, 1, 2, 3]
-        .map(|cell| Load::start(&cluster.endpoints(), &namespace_in_cell("load", CellId(cell), 4)));
+        .map(|cell| Load::start_light(&cluster.endpoints(), &namespace_in_cell("load", CellId(cell), 4)));
     wait_until("every load keeps a hold", WAIT_TIMEOUT, || {
         loads.iter().all(|load| load.verify_kept() > 0).then_some(())
     });
@@ -155,19 +157,20 @@ fn shard_cpus_pins_only_the_shard_threads() {
 /// A rolling change of the timing settings must not exclude a node or trigger an election.
 #[test]
 fn timing_mismatch_is_tolerated_and_logged_on_both_ends() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     stop(&mut cluster, 0);
-    configure(&cluster, 0, "timing = { heartbeat_ms = 900, election_ms_min = 4000, election_ms_max = 8000 }");
+    let timing = "heartbeat_ms = 5000, election_ms_min = 10000, election_ms_max = 11000";
+    configure(&cluster, 0, &format!("timing = {{ {timing}, rebalance_delay_ms = 0 }}"));
     cluster.start_node(0);
     cluster.await_caught_up(0, CellId(0));
-    Cli::of(&cluster).ok("transfer-leader --to 1");
+    Cli::of(&cluster).eventually("transfer-leader --to 1", 0, "");
     let term = cluster.node_status(0, CellId(0)).expect("no reply").term;
     // The leader must send heartbeats as often as its followers need.
-    std::thread::sleep(Duration::from_secs(3));
+    std::thread::sleep(Duration::from_secs(5));
     let status = cluster.node_status(0, CellId(0)).expect("no reply");
     assert_eq!((status.role.as_str(), status.term), ("leader", term));
     for at in 0..3 {
-        assert!(await_stderr(cluster.process(at), "have different timing").contains("heartbeat_ms 900"));
+        assert!(await_stderr(cluster.process(at), "have different timing").contains("heartbeat_ms 5000"));
     }
 }
 

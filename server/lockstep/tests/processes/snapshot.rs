@@ -10,18 +10,16 @@ use crate::cluster::Cluster;
 use crate::corruption::flip_bit;
 use crate::load::Load;
 use crate::log::recycle_wal;
-use crate::nodes::{connect, kill_all};
-use crate::process::SINGLE_CELL;
+use crate::nodes::{connect, kill_all, start_steady_cluster};
 use crate::snapshot_command::snapshot_files;
 use crate::support::filler::Filler;
-use crate::support::tls::SLOW_ELECTIONS;
 
 const CELL: CellId = CellId(0);
 
 #[test]
 fn nodes_restart_from_their_snapshots_or_fetch_one_from_the_leader() {
     let mut cluster = Cluster::start(3);
-    let load = Load::start(&cluster.endpoints(), "load");
+    let load = Load::start_light(&cluster.endpoints(), "load");
     load.await_successes(500);
     let victim = (cluster.leader(CELL) + 1) % 3;
     recycle_wal(&cluster, victim);
@@ -43,9 +41,7 @@ fn nodes_restart_from_their_snapshots_or_fetch_one_from_the_leader() {
 
 #[test]
 fn node_without_free_descriptors_waits_for_one() {
-    let mut cluster =
-        Cluster::format(3, SINGLE_CELL, &format!("timing.rebalance_delay_ms = 0\n{SLOW_ELECTIONS}"));
-    cluster.start_all();
+    let mut cluster = start_steady_cluster();
     let victim = (cluster.leader(CELL) + 1) % 3;
     cluster.await_caught_up(victim, CELL);
     let mut filler = Filler::new(connect(&cluster, CELL), CELL).unwrap();

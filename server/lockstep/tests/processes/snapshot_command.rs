@@ -28,7 +28,7 @@ pub(crate) fn snapshot_files(data: &Path) -> Vec<(PathBuf, u64)> {
 /// Returns a stopped node that has recycled its WAL and therefore has two snapshots.
 fn node_with_snapshots() -> Cluster {
     let mut cluster = Cluster::start(1);
-    let load = Load::start(&cluster.endpoints(), "load");
+    let load = Load::start_light(&cluster.endpoints(), "load");
     recycle_wal(&cluster, 0);
     load.finish();
     stop(&mut cluster, 0);

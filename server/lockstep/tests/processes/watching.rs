@@ -51,16 +51,22 @@ fn observers_agree_on_leader_sequence_across_node_failures() {
     let observers =
         [0, 1, 2].map(|at| cli.at(&[cluster.nodes[at].client]).spawn("observe /ls/team/leader --json"));
     assert!(observers.iter().all(|observer| line(observer, 0) == "null"), "no leader yet");
-    let elect = |value| cli.spawn(&format!("elect {LEADER_LOCK} --value {value} --ttl 1s -- sleep 600"));
+    let elect = |value| cli.spawn(&format!("elect {LEADER_LOCK} --value {value} --ttl 60s -- sleep 600"));
+    // The test ends the session, because a TTL that expires quickly could also expire during the failover.
+    let depose = |leader: Process| {
+        let lock = cli.json(&format!("get {LEADER_LOCK}"));
+        drop(leader);
+        cli.run(&format!("sessions end {}", lock["holders"][0]["session"].as_str().expect("a holder")));
+    };
     let await_leader = |value| observers.each_ref().map(|observer| await_stdout(observer, value));
     let first = elect("first");
     await_leader("first");
     let second = elect("second");
-    drop(first);
+    depose(first);
     await_leader("second");
     cluster.kill(cluster.leader(CellId(0)));
     let _third = elect("third");
-    drop(second);
+    depose(second);
     let seen = await_leader("third").map(|stdout| {
         // The lock may be free briefly between two leaders.
         let leaders = stdout.lines().filter(|line| *line != "null");

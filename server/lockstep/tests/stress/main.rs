@@ -1,6 +1,6 @@
 //! Long process tests under load and faults, which `cargo test` omits.
 //!
-//! `.ci/run` runs the modules `short` and `watchers`, and `.ci/nightly` runs all but `short`.
+//! `.ci/run` runs the module `short`, and `.ci/nightly` runs all modules.
 
 mod chaos;
 mod frozen_disks;

@@ -1,5 +1,6 @@
 //! The runs that every change must pass. Each takes seconds.
 
+mod rollback;
 mod space;
 // Other builds lack the test level.
 #[cfg(debug_assertions)]

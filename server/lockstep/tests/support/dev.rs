@@ -72,7 +72,7 @@ fn verify_all(workers: &mut [Worker], endpoints: &[SocketAddr], cells: u16) {
         for worker in &mut workers {
             worker.verify(&mut connection);
         }
-        workers[0].step(&mut connection).expect("the cell grants");
+        workers[0].work(&mut connection, 1);
         assert!(workers[0].token_max > token_max.unwrap_or_default());
     }
 }

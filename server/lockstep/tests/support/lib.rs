@@ -17,16 +17,39 @@ pub(crate) mod tls;
 pub(crate) mod worker;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
+use lockstep_local::latency::checks_latency;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub(crate) use lockstep_local::{WAIT_TIMEOUT, cluster, connection, directory, process, wait_until};
+pub(crate) use lockstep_local::{WAIT_TIMEOUT, cluster, connection, directory, process};
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_lockstep");
 
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+}
+
+/// Like [`lockstep_local::wait_until`], but pauses in proportion to the duration of a failed poll. Many polls
+/// start a process, and would otherwise take the CPU from the nodes that they wait for.
+#[track_caller]
+pub(crate) fn wait_until<T>(condition: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
+    const PAUSE_MAX: Duration = Duration::from_millis(300);
+    lockstep_local::wait_until(condition, timeout, || {
+        let start = Instant::now();
+        let found = poll();
+        if found.is_none() {
+            std::thread::sleep(PAUSE_MAX.min(4 * start.elapsed()));
+        }
+        found
+    })
+}
+
+/// Returns a TTL in seconds that a holder must survive, and whose expiry the test then waits for. It is
+/// `tight` if latency is checked, and otherwise long enough for a busy machine.
+pub(crate) fn short_ttl_s(tight: u32) -> u32 {
+    if checks_latency() { tight } else { tight.max(5) }
 }
 
 /// Reads a numeric test parameter from the environment.

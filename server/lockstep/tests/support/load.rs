@@ -12,6 +12,7 @@ use lockstep_client::session::{Hold, Session};
 use lockstep_client::{Client, Config, Error};
 use lockstep_wire::FencingToken;
 use tokio::runtime::Runtime;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::{WAIT_TIMEOUT, wait_until};
@@ -20,6 +21,8 @@ use super::{WAIT_TIMEOUT, wait_until};
 const KEPT_MAX: usize = 12;
 /// Tasks, each with a session of its own.
 const TASKS: usize = 8;
+/// The time between a task's holds in a [light](Load::start_light) load.
+const LIGHT_PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) fn client_config(endpoints: &[SocketAddr]) -> Config {
     let mut config = Config::new(endpoints.iter().map(SocketAddr::to_string));
@@ -39,6 +42,7 @@ pub(crate) struct Load {
 #[derive(Debug, Default)]
 struct Records {
     stop: AtomicBool,
+    is_light: watch::Sender<bool>,
     successes: Mutex<Vec<Instant>>,
     failures: Mutex<Vec<String>>,
     kept: Mutex<Vec<(Hold, FencingToken)>>,
@@ -54,6 +58,14 @@ impl Load {
     /// Starts the load on the cell that owns `namespace`.
     pub(crate) fn start(endpoints: &[SocketAddr], namespace: &str) -> Load {
         Load::start_with(client_config(endpoints), namespace)
+    }
+
+    /// Like [`Load::start`], for a test that measures no gaps. Except in a full run, the load is slow unless
+    /// the test waits for it, so that it leaves the CPU to other tests.
+    pub(crate) fn start_light(endpoints: &[SocketAddr], namespace: &str) -> Load {
+        let load = Load::start(endpoints, namespace);
+        load.records.is_light.send_replace(!lockstep_cases::is_full());
+        load
     }
 
     pub(crate) fn start_with(config: Config, namespace: &str) -> Load {
@@ -93,7 +105,9 @@ impl Load {
     #[track_caller]
     pub(crate) fn await_successes(&self, count: usize) {
         let target = self.successes() + count;
+        let was_light = self.records.is_light.send_replace(false);
         wait_until("the load makes progress", WAIT_TIMEOUT, || (self.successes() >= target).then_some(()));
+        self.records.is_light.send_replace(was_light);
     }
 
     /// Returns the longest time without a success in `from..to`.
@@ -119,6 +133,7 @@ impl Load {
     #[track_caller]
     pub(crate) fn finish(self) {
         self.records.stop.store(true, Ordering::Relaxed);
+        self.records.is_light.send_replace(false);
         for task in self.tasks {
             self.runtime.block_on(task).expect("a task does not panic");
         }
@@ -148,6 +163,7 @@ async fn work(client: &Client, records: &Records, namespace: &str, number: usize
     };
     let mut iteration = 0;
     let mut kept = 0;
+    let mut is_light = records.is_light.subscribe();
     while !records.stop.load(Ordering::Relaxed) {
         iteration += 1;
         let name = match iteration % 4 {
@@ -158,7 +174,7 @@ async fn work(client: &Client, records: &Records, namespace: &str, number: usize
             lock(&records.failures).push(error);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        if iteration % 16 == 0 && kept < KEPT_MAX {
+        if iteration % 16 == 1 && kept < KEPT_MAX {
             kept += 1;
             match session.acquire(&format!("/ls/{namespace}/kept-{number}-{kept}")).await {
                 Ok(guard) => {
@@ -168,6 +184,7 @@ async fn work(client: &Client, records: &Records, namespace: &str, number: usize
                 Err(error) => lock(&records.failures).push(format!("keeping: {error}")),
             }
         }
+        let _ = tokio::time::timeout(LIGHT_PAUSE, is_light.wait_for(|is_light| !is_light)).await;
     }
 }
 

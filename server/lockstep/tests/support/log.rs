@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use lockstep_wal::disk::FileName;
-use lockstep_wal::layout::{LIVE_SEGMENTS_MAX, SPARE_SEGMENTS};
 use lockstep_wire::CellId;
 
 use super::cluster::Cluster;
@@ -16,26 +15,26 @@ use super::wait_until;
 const CELL: CellId = CellId(0);
 const RECYCLE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Returns the lowest segment sequence number in a data directory.
-fn oldest_segment(data: &Path) -> u64 {
+/// Returns the sequence numbers of the segments in a data directory, including the preallocated ones.
+fn segments(data: &Path) -> impl Iterator<Item = u64> {
     let entries = std::fs::read_dir(data).expect("a data directory can be listed");
     let names = entries.map(|entry| entry.expect("an entry can be read").file_name());
-    let sequences = names.filter_map(|name| match FileName::parse(name.to_str()?)? {
+    names.filter_map(|name| match FileName::parse(name.to_str()?)? {
         FileName::Segment { sequence, .. } => Some(sequence.0),
         _ => None,
-    });
-    sequences.min().expect("a log has segments")
+    })
 }
 
 /// Writes until a node has recycled all of its current segments.
 #[track_caller]
 pub(crate) fn recycle_wal(cluster: &Cluster, at: usize) {
     let data = &cluster.nodes[at].data;
-    let newest = oldest_segment(data) + LIVE_SEGMENTS_MAX + SPARE_SEGMENTS as u64;
+    let newest = segments(data).max().expect("a log has segments");
+    let is_recycled = || segments(data).min().expect("a log has segments") > newest;
     wait_until("the WAL is recycled", RECYCLE_TIMEOUT, || {
         // An error means that the leader has changed, so retry.
-        let _ = fill(cluster, || oldest_segment(data) > newest);
-        (oldest_segment(data) > newest).then_some(())
+        let _ = fill(cluster, is_recycled);
+        is_recycled().then_some(())
     });
 }
 

@@ -4,7 +4,8 @@ use lockstep_wire::CellId;
 
 use super::cluster::{Cluster, SEGMENT_MIB, config};
 use super::connection::{Connection, leader};
-use super::process::{Layout, Process, Signal, format};
+use super::process::{Layout, Process, SINGLE_CELL, Signal, format};
+use super::tls::SLOW_ELECTIONS;
 use super::{WAIT_TIMEOUT, wait_until};
 
 /// Starts a cluster, and waits until every cell has a leader.
@@ -15,6 +16,16 @@ pub(crate) fn start_cluster(nodes: u16, layout: Layout) -> Cluster {
     for cell in 0..layout.cells {
         cluster.leader(CellId(cell));
     }
+    cluster
+}
+
+/// Starts three nodes whose leader changes only if the test causes it, even on a busy machine.
+#[track_caller]
+pub(crate) fn start_steady_cluster() -> Cluster {
+    let mut cluster =
+        Cluster::format(3, SINGLE_CELL, &format!("timing.rebalance_delay_ms = 0\n{SLOW_ELECTIONS}"));
+    cluster.start_all();
+    cluster.leader(CellId(0));
     cluster
 }
 

@@ -14,8 +14,9 @@ use lockstep_wire::{
 };
 
 use super::cluster::Cluster;
-use super::connection::Connection;
+use super::connection::{Connection, Response, leader};
 use super::nodes::connect;
+use super::{WAIT_TIMEOUT, wait_until};
 
 /// Longer than any pause in a test.
 const TTL_MS: u32 = 60_000;
@@ -102,10 +103,11 @@ impl Worker {
     /// Opens or attaches the session and takes `steps` steps, all of which must succeed.
     #[track_caller]
     pub(crate) fn work(&mut self, connection: &mut Connection, steps: usize) {
-        self.open_or_attach(connection).expect("the session is attached");
-        for _ in 0..steps {
-            self.step(connection).expect("the cell grants");
-        }
+        let last = self.name_counter + steps as u64;
+        follow_leader(connection, self.cell, |connection| {
+            self.open_or_attach(connection)?;
+            (self.name_counter..last).try_for_each(|_| self.step(connection))
+        });
     }
 
     /// Returns the number of acknowledged requests.
@@ -130,7 +132,7 @@ impl Worker {
             None => {
                 let request =
                     Request::OpenSession { client_id: &self.prefix, ttl_ms: TTL_MS, nonce: self.nonce };
-                let response = connection.call(&request)?;
+                let response = call(connection, &request)?;
                 match response.reply() {
                     Reply::Opened { session, .. } => self.session = Some(session),
                     Reply::Rejected(rejection) => return Err(io::Error::other(rejection.status.name())),
@@ -158,7 +160,7 @@ impl Worker {
     /// Attaches the session, which must exist and reflect every acknowledged request.
     fn attach(&mut self, connection: &mut Connection, session: SessionId) -> io::Result<()> {
         let proofs = [SessionProof { session, nonce: self.nonce }];
-        let response = connection.call(&Request::AttachSessions(Rows::Slice(&proofs)))?;
+        let response = call(connection, &Request::AttachSessions(Rows::Slice(&proofs)))?;
         match response.reply() {
             Reply::Attached(rows) => {
                 let row = rows.iter().next().expect("one session was attached");
@@ -197,7 +199,7 @@ impl Worker {
                 token: hold.token,
             },
         };
-        let response = connection.call(&request)?;
+        let response = call(connection, &request)?;
         match (&pending.operation, response.reply()) {
             (Operation::Acquire(name), Reply::Granted(grant)) => {
                 assert!(
@@ -229,7 +231,7 @@ impl Worker {
 
     /// Reattaches after a crash, completes the pending request, and checks all records against the cell.
     pub(crate) fn verify(&mut self, connection: &mut Connection) {
-        self.try_verify(connection).expect("no reply from the cell")
+        follow_leader(connection, self.cell, |connection| self.try_verify(connection));
     }
 
     fn try_verify(&mut self, connection: &mut Connection) -> io::Result<()> {
@@ -238,10 +240,10 @@ impl Worker {
         self.verify_session(connection, session)?;
         for hold in &self.holds {
             let request = Request::CheckToken { name: &hold.name, token: hold.token, session };
-            let checked = connection.call(&request)?;
+            let checked = call(connection, &request)?;
             let is_current = matches!(checked.reply(), Reply::Checked { is_current: true, .. });
             assert!(is_current, "{hold:?} of session {session} is lost: {:?}", checked.reply());
-            let response = connection.call(&Request::GetLock { name: &hold.name })?;
+            let response = call(connection, &Request::GetLock { name: &hold.name })?;
             let Reply::Lock(lock) = response.reply() else { panic!("a read was answered {response:?}") };
             let holders: Vec<_> =
                 lock.holders.iter().map(|holder| (holder.session, holder.acquire_id, holder.token)).collect();
@@ -249,7 +251,7 @@ impl Worker {
         }
         for hold in &self.released {
             let request = Request::CheckToken { name: &hold.name, token: hold.token, session };
-            let checked = connection.call(&request)?;
+            let checked = call(connection, &request)?;
             let is_over = matches!(checked.reply(), Reply::Checked { is_current: false, .. });
             assert!(is_over, "{hold:?} of session {session} was released and is back: {:?}", checked.reply());
         }
@@ -258,7 +260,7 @@ impl Worker {
 
     /// Asserts that the session has exactly the recorded holds.
     fn verify_session(&self, connection: &mut Connection, session: SessionId) -> io::Result<()> {
-        let response = connection.call(&Request::GetSession { session })?;
+        let response = call(connection, &Request::GetSession { session })?;
         let Reply::Session(view) = response.reply() else {
             panic!("session {session}: {:?}", response.reply())
         };
@@ -278,4 +280,33 @@ impl Worker {
         assert_eq!(claims, holds, "holds of session {session}");
         Ok(())
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the leader has changed")]
+struct LeaderChanged;
+
+fn call(connection: &mut Connection, request: &Request<'_>) -> io::Result<Response> {
+    let response = connection.call(request)?;
+    match response.reply().status() {
+        Status::NotLeader | Status::NoQuorum | Status::OutcomeUnknown => Err(io::Error::other(LeaderChanged)),
+        _ => Ok(response),
+    }
+}
+
+/// Repeats `attempt` on the new leader after an election, which a busy machine can cause at any time. Any
+/// other error fails the test.
+#[track_caller]
+fn follow_leader(
+    connection: &mut Connection,
+    cell: CellId,
+    mut attempt: impl FnMut(&mut Connection) -> io::Result<()>,
+) {
+    wait_until("a leader completes the worker's requests", 2 * WAIT_TIMEOUT, || {
+        let Err(error) = attempt(connection) else { return Some(()) };
+        error.downcast::<LeaderChanged>().expect("the request succeeds");
+        let members: Vec<_> = connection.members.iter().map(|it| it.parse().expect("an address")).collect();
+        *connection = leader(&members, cell, WAIT_TIMEOUT);
+        None
+    });
 }

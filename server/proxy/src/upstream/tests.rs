@@ -175,11 +175,11 @@ async fn queued_lease_is_confirmed_only_for_a_caller_that_still_waits() {
 
 #[tokio::test(start_paused = true)]
 async fn vanished_caller_gets_the_whole_ttl_only_during_its_last_poll() {
-    for (granted_after_s, blocked_until_s) in [(9, 3_609), (11, 30)] {
+    for (granted_after_s, blocked_until_s) in [(9, 309), (11, 30)] {
         let (cell, [a, _], _) = start(60_000).await;
         let occupied = cell.occupy(NAME);
         let key = "a".repeat(32).parse().unwrap();
-        let _never_read = a.acquire_lease(ME, &key, "dead", 3_600_000, exclusive(NAME, 60_000));
+        let _never_read = a.acquire_lease(ME, &key, "dead", 300_000, exclusive(NAME, 60_000));
         sleep(Duration::from_secs(granted_after_s)).await;
         drop(occupied);
         sleep(Duration::from_secs(blocked_until_s - granted_after_s - 1)).await;

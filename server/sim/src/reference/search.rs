@@ -486,7 +486,7 @@ mod tests {
 
     #[test]
     fn random_commands_satisfy_entry_oracles() {
-        for seed in 0..400 {
+        for seed in lockstep_cases::seeds(400) {
             if let Err(violation) = search_without_model(seed, 300) {
                 panic!("seed {seed}: {violation}");
             }
@@ -496,11 +496,14 @@ mod tests {
     #[test]
     fn table_matches_model_on_random_commands() {
         let mut reached = BTreeSet::new();
-        for seed in 0..400 {
+        for seed in lockstep_cases::seeds(400) {
             match search(seed, 300) {
                 Ok(labels) => reached.extend(labels),
                 Err(difference) => panic!("{difference}"),
             }
+        }
+        if !lockstep_cases::checks_coverage() {
+            return;
         }
         // Guard against the generator losing coverage.
         let listed: Vec<&str> = reached.iter().map(String::as_str).collect();

@@ -1,4 +1,4 @@
-//! Seeds outside the range that `.ci/check` searches.
+//! Seeds outside the range that `.ci/nightly coverage-marks` searches.
 
 use lockstep_sim::search::run;
 use lockstep_sim::world::trace::Trace;

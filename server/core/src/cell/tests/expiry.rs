@@ -160,11 +160,11 @@ fn mass_expiry_is_batched_and_spares_live_sessions() {
     let a = harness.connect(leader);
     let b = harness.connect(leader);
     let live: Vec<_> = (1..=100).map(|client| (b, harness.open(b, client, 2_000))).collect();
-    let held = open_many(&mut harness, a, 50_000, 2_000);
+    let held = open_many(&mut harness, a, lockstep_cases::count(50_000).into(), 2_000);
     for (at, session) in held.iter().enumerate() {
         harness.submit(a, acquire(*session, 1, &format!("/ls/many/{at}"), 0));
     }
-    assert_eq!(harness.cell(leader).table().locks_len(), 50_000);
+    assert_eq!(harness.cell(leader).table().locks_len(), held.len());
     harness.advance_with_keep_alives(2_250, 300, &live);
     harness.advance(10);
     let replies = harness.take_replies(b);
@@ -174,7 +174,8 @@ fn mass_expiry_is_batched_and_spares_live_sessions() {
     let log = harness.log(leader);
     let batches: Vec<_> = log.iter().filter(|command| command.starts_with("end")).collect();
     assert!(
-        batches.len() >= 50_000 / 256 && batches.iter().all(|batch| batch.len() <= "end expired 256".len())
+        batches.len() >= held.len() / 256
+            && batches.iter().all(|batch| batch.len() <= "end expired 256".len())
     );
     assert_eq!(
         (harness.cell(leader).table().sessions_len(), harness.cell(leader).table().locks_len()),

@@ -131,7 +131,7 @@ fn leader_that_restarts_at_once_does_not_block_the_cell() {
 
 #[test]
 fn isolated_leader_is_always_replaced() {
-    for seed in 0..3_000 {
+    for seed in lockstep_cases::seeds(3_000) {
         let mut cluster = Cluster::serving(3, seed);
         let leader = cluster.leader();
         cluster.isolate(leader);

@@ -175,7 +175,7 @@ fn failed_takeovers_back_off() {
 
 #[test]
 fn leadership_settles_whichever_links_are_down() {
-    for seed in 0..50 {
+    for seed in lockstep_cases::seeds(50) {
         let mut rng = lockstep_wire::rng::Rng::new(seed);
         let priorities = [(); 5].map(|()| u8::from(rng.percent(60)));
         let mut cluster = with_priorities(&priorities, seed);

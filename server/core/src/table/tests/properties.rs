@@ -457,7 +457,7 @@ fn is_valid_retry_response(first: Response, retried: Response) -> bool {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(lockstep_cases::count(400)))]
 
     #[test]
     fn random_histories_preserve_invariants(

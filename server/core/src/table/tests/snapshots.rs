@@ -231,7 +231,7 @@ fn items(mut bytes: &[u8]) -> Vec<&[u8]> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(lockstep_cases::count(400)))]
 
     #[test]
     fn interleaved_snapshot_captures_initial_state(

@@ -119,7 +119,7 @@ fn groups_keep_granting_while_another_is_powered_off() {
     for (down, up, cell) in [(1, 3, 1), (3, 1, 0)] {
         let cli = fleet.cli(up);
         cli.eventually("health", 0, "healthy");
-        let load = Load::start(&[fleet.client(down), fleet.client(up)], &fleet.namespace(cell));
+        let load = Load::start_light(&[fleet.client(down), fleet.client(up)], &fleet.namespace(cell));
         load.await_successes(20);
         fleet.process(down).freeze();
 

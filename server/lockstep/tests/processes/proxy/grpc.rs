@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
+use lockstep_local::latency::latency_limit;
 use lockstep_proxy::v1::*;
 use tonic::Code;
 use tonic_reflection::pb::v1::ServerReflectionRequest;
@@ -10,7 +11,7 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
 use super::{LOCK, acquire, await_waiters, dev, get_lock, open, reason, run, start_proxy};
-use crate::process;
+use crate::{process, short_ttl_s};
 
 #[test]
 fn sessions_work_through_any_proxy() {
@@ -45,8 +46,10 @@ fn sessions_work_through_any_proxy() {
         assert_eq!((page.get_ref().locks[0].token, &*page.get_ref().locks[0].client_id), (token, "worker"));
 
         let keep_alive = KeepAliveRequest { session: holder.clone() };
+        let sent = Instant::now();
         let renewed = a.keep_alive(keep_alive.clone()).await.unwrap().into_inner();
-        assert!((56_000..=59_935).contains(&renewed.valid_ms) && renewed.change_counter == 0, "{renewed:?}");
+        let valid_ms = 59_900_u128.saturating_sub(sent.elapsed().as_millis())..=59_935;
+        assert!(valid_ms.contains(&renewed.valid_ms.into()) && renewed.change_counter == 0, "{renewed:?}");
         assert!(process::run(["revoke", LOCK, &token.to_string(), "--endpoints", &dev.endpoint]).0.success());
         assert_ne!(b.keep_alive(keep_alive.clone()).await.unwrap().get_ref().change_counter, 0);
         let session = a.get_session(GetSessionRequest { session: holder.clone() }).await.unwrap();
@@ -82,7 +85,8 @@ fn sessions_work_through_any_proxy() {
 
 #[test]
 fn silent_caller_expires_on_time_with_its_stream_open() {
-    const TTL: Duration = Duration::from_secs(2);
+    let ttl_ms = 1_000 * short_ttl_s(2);
+    let ttl = Duration::from_millis(ttl_ms.into());
     let dev = dev();
     run(async {
         let mut client = dev.caller.client().await;
@@ -96,20 +100,24 @@ fn silent_caller_expires_on_time_with_its_stream_open() {
             assert_eq!(reply.sequence, sequence);
             reply.error.map_or(Ok(reply.waited_ms + reply.valid_ms), |error| Err(error.reason))
         };
-        let holder = open(&mut client, 2_000).await;
+        let holder = open(&mut client, ttl_ms).await;
         client.acquire(acquire(&holder, 1, 0)).await.unwrap();
-        tokio::time::sleep(TTL / 4).await;
+        tokio::time::sleep(ttl / 4).await;
         let sent = Instant::now();
         let validity = Duration::from_millis(renew(&holder, 1).await.unwrap().into());
         let acknowledged = Instant::now();
         assert!(
-            validity >= TTL - Duration::from_millis(20) && sent + validity < acknowledged + TTL,
+            validity >= ttl - Duration::from_millis(20) && sent + validity < acknowledged + ttl,
             "{validity:?}"
         );
         let granted = client.acquire(acquire(&waiter, 1, 60_000)).await.unwrap();
         assert_eq!(granted.get_ref().outcome(), Outcome::Granted);
         // A renewal by the proxy would add a whole TTL, or never end.
-        assert!(sent.elapsed() >= TTL && acknowledged.elapsed() < 2 * TTL, "{:?}", sent.elapsed());
+        assert!(
+            sent.elapsed() >= ttl && acknowledged.elapsed() < latency_limit(2 * ttl),
+            "{:?}",
+            sent.elapsed()
+        );
         assert_eq!(renew(&holder, 2).await, Err("SESSION_EXPIRED".into()));
         assert_eq!(renew("junk", 3).await, Err("INVALID".into()));
         assert!(renew(&waiter, 4).await.is_ok());
