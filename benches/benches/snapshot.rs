@@ -12,7 +12,7 @@ use lockstep_core::SNAPSHOT_SLICE_BYTES;
 use lockstep_core::table::{Response, Table, TableLoader};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 
-const SESSIONS: u64 = 200_000;
+const SESSIONS: u32 = 200_000;
 const LOCKS_EACH: u64 = 5;
 
 /// The next client releases and reacquires a lock. Each call touches a different session and lock.
@@ -50,7 +50,10 @@ fn abandon(table: &mut Table) {
 }
 
 fn bench_snapshot(criterion: &mut Criterion) {
-    let (mut bench, mut clients) = Bench::filled(SESSIONS, LOCKS_EACH);
+    // `cargo test` only checks that the benchmark works.
+    let is_measured = std::env::args().any(|argument| argument == "--bench");
+    let sessions = if is_measured { SESSIONS } else { lockstep_cases::count(SESSIONS) };
+    let (mut bench, mut clients) = Bench::filled(sessions.into(), LOCKS_EACH);
     let (bytes, slowest) = write_all(&mut bench.table);
     println!("snapshot: {} bytes, slowest slice: {slowest:?}", bytes.len());
     let mut group = criterion.benchmark_group("snapshot");

@@ -42,12 +42,14 @@ fn startup_log(node: &Process) -> String {
 #[test]
 fn single_replica_keeps_acknowledged_writes_on_io_uring() {
     skip_unless!(probe::io_uring(1 << 20));
-    kill_and_verify(8, &["--replicas", "1", "--io", "uring"], 1, 2);
+    kill_and_verify(lockstep_cases::count(8).max(2).into(), &["--replicas", "1", "--io", "uring"], 1, 2);
 }
 
 #[test]
 fn single_replica_keeps_acknowledged_writes_under_seccomp() {
-    without_io_uring(libc::ENOSYS, || kill_and_verify(8, &["--replicas", "1"], 1, 2));
+    without_io_uring(libc::ENOSYS, || {
+        kill_and_verify(lockstep_cases::count(8).max(2).into(), &["--replicas", "1"], 1, 2)
+    });
 }
 
 /// Two shards, so that connections are routed.

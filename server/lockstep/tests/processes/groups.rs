@@ -1,8 +1,6 @@
 //! Node groups, following `docs/ops/groups.md`. [`Fleet`] starts a cluster and moves its cells.
-
-mod clients;
-mod moves;
-mod restore;
+//!
+//! The longer tests are in `stress/short/groups`.
 
 use crate::load::Load;
 use crate::support::groups::Fleet;

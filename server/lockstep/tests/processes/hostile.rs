@@ -34,7 +34,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5 + 3);
 /// Latency limit for a well-behaved client.
 const LATENCY_MAX: Duration = Duration::from_secs(1);
 /// Prevents spurious elections, so that any state change is due to the bad input.
-pub(crate) const SLOW_ELECTIONS: &str = "timing.election_ms_min = 5000\ntiming.election_ms_max = 6000\n";
+const SLOW_ELECTIONS: &str = "timing.election_ms_min = 5000\ntiming.election_ms_max = 6000\n";
 
 fn stable_cluster() -> (Cluster, usize) {
     let mut cluster = Cluster::format(3, SINGLE_CELL, SLOW_ELECTIONS);

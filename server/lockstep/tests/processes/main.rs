@@ -14,7 +14,6 @@ mod edge_cases;
 mod emptied;
 mod examples;
 mod failover;
-mod flood;
 mod forwarding;
 mod golden;
 mod grace;

@@ -1,6 +1,6 @@
 //! Long process tests under load and faults, which `cargo test` omits.
 //!
-//! `.ci/run` runs the module `short`, and `.ci/nightly` runs all modules.
+//! `.ci/check` runs the module `short`, and `.ci/nightly` runs all modules.
 
 mod chaos;
 mod frozen_disks;
@@ -21,5 +21,6 @@ mod volume;
 mod watchers;
 
 use support::{
-    WAIT_TIMEOUT, cli, cluster, connection, dev, directory, env_number, load, log, nodes, process, wait_until,
+    WAIT_TIMEOUT, block_on, cli, cluster, connection, dev, directory, env_number, load, log, nodes, process,
+    wait_until,
 };

@@ -1,5 +1,7 @@
 //! The runs that every change must pass. Each takes seconds.
 
+mod flood;
+mod groups;
 mod rollback;
 mod space;
 // Other builds lack the test level.

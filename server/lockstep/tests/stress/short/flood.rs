@@ -15,7 +15,6 @@ use rustix::process::Signal;
 
 use crate::cluster::Cluster;
 use crate::connection::{Connection, leader};
-use crate::hostile::SLOW_ELECTIONS;
 use crate::load::client_config;
 use crate::process::SINGLE_CELL;
 use crate::{WAIT_TIMEOUT, wait_until};
@@ -29,6 +28,8 @@ const PIPELINE_DEPTH: u64 = 60;
 const FLOOD_MAX: Duration = Duration::from_secs(3);
 /// An election timeout close to the flood's duration, so that a busy machine alone causes no election.
 const TIMING: &str = "timing.election_ms_min = 1500\ntiming.election_ms_max = 2000\n";
+/// An election timeout that outlasts the flood.
+const SLOW_ELECTIONS: &str = "timing.election_ms_min = 5000\ntiming.election_ms_max = 6000\n";
 /// Allowed memory growth, including the log cache.
 const GROWTH_KIB_MAX: u64 = 512 * 1024;
 
