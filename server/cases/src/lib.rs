@@ -12,9 +12,9 @@ const SAMPLING: u32 = 10;
 /// # Panics
 /// Panics if the variable is set to anything but 0 or 1.
 pub fn is_full() -> bool {
-    let value = variable("LOCKSTEP_FULL_TESTS");
-    assert!(value <= 1, "LOCKSTEP_FULL_TESTS must be 0 or 1, not {value}");
-    value == 1
+    let Ok(text) = std::env::var("LOCKSTEP_FULL_TESTS") else { return false };
+    assert!(text == "0" || text == "1", "LOCKSTEP_FULL_TESTS must be 0 or 1, not {text:?}");
+    text == "1"
 }
 
 /// Returns `full` in a [full run](is_full), and otherwise a tenth of it, rounded up.
@@ -39,11 +39,9 @@ pub fn checks_coverage() -> bool {
 
 /// Shares proptest's variable, so that one setting repeats every randomized test.
 fn first_seed() -> u64 {
-    u64::from(variable("PROPTEST_RNG_SEED")) << 32
-}
-
-/// Reads a number from the environment. The default is 0.
-fn variable(name: &str) -> u32 {
-    let Ok(text) = std::env::var(name) else { return 0 };
-    text.parse().unwrap_or_else(|_| panic!("{name} must be a 32-bit number, not {text:?}"))
+    let Ok(text) = std::env::var("PROPTEST_RNG_SEED") else { return 0 };
+    let Ok(seed) = text.parse::<u32>() else {
+        panic!("PROPTEST_RNG_SEED must be a 32-bit number, not {text:?}")
+    };
+    u64::from(seed) << 32
 }

@@ -365,8 +365,13 @@ fn single_byte_changes_decode_canonically_or_fail() {
         with_frame(&message.encode(), |frame| {
             let mut body = frame.body.to_vec();
             for offset in 0..body.len() {
-                // Small values come first, because they are the valid tags and lengths.
-                for value in (0..=u8::MAX).take(lockstep_cases::count(256) as usize) {
+                // The extremes come first, and then the small values, which are the valid tags and lengths.
+                for value in [0xff, 0x80]
+                    .into_iter()
+                    .chain(0..0x80)
+                    .chain(0x81..0xff)
+                    .take(lockstep_cases::count(256) as usize)
+                {
                     let original = std::mem::replace(&mut body[offset], value);
                     decode_and_compare(frame.header.kind, &body);
                     body[offset] = original;

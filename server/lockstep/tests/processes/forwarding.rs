@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use lockstep_client::Client;
-use lockstep_local::latency::latency_limit;
+use lockstep_local::latency::checks_latency;
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{AdminRequest, Need, Request};
@@ -226,7 +226,7 @@ fn stopping_node_forwards_until_its_clients_have_moved_or_a_second_signal() {
     let client = block_on(Client::connect(client_config(&[cluster.nodes[old].client]))).unwrap();
     let guard = block_on(client.lock(NAME).acquire()).unwrap();
     // Clients can delay the exit for 20 s.
-    let exit_limit = latency_limit(Duration::from_secs(10));
+    let exit_limit = Duration::from_secs(if checks_latency() { 10 } else { 17 });
     let started = std::time::Instant::now();
     stop(&mut cluster, old);
     assert!(started.elapsed() < exit_limit, "the library moves at once");

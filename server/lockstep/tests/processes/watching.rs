@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, SEGMENT_MIB};
 use crate::load::client_config;
 use crate::nodes::reformat;
 use crate::process::{Process, SINGLE_CELL, Signal};
-use crate::{PROGRAM, WAIT_TIMEOUT, directory, wait_until};
+use crate::{PROGRAM, WAIT_TIMEOUT, directory, short_ttl_s, wait_until};
 
 const LEADER_LOCK: &str = "/ls/team/leader";
 const PRINT_TOKEN: &str = "echo $LOCKSTEP_TOKEN; exec sleep 600";
@@ -51,22 +51,18 @@ fn observers_agree_on_leader_sequence_across_node_failures() {
     let observers =
         [0, 1, 2].map(|at| cli.at(&[cluster.nodes[at].client]).spawn("observe /ls/team/leader --json"));
     assert!(observers.iter().all(|observer| line(observer, 0) == "null"), "no leader yet");
-    let elect = |value| cli.spawn(&format!("elect {LEADER_LOCK} --value {value} --ttl 60s -- sleep 600"));
-    // The test ends the session, because a TTL that expires quickly could also expire during the failover.
-    let depose = |leader: Process| {
-        let lock = cli.json(&format!("get {LEADER_LOCK}"));
-        drop(leader);
-        cli.run(&format!("sessions end {}", lock["holders"][0]["session"].as_str().expect("a holder")));
-    };
+    let ttl_s = short_ttl_s(1);
+    let elect =
+        |value| cli.spawn(&format!("elect {LEADER_LOCK} --value {value} --ttl {ttl_s}s -- sleep 600"));
     let await_leader = |value| observers.each_ref().map(|observer| await_stdout(observer, value));
     let first = elect("first");
     await_leader("first");
     let second = elect("second");
-    depose(first);
+    drop(first);
     await_leader("second");
     cluster.kill(cluster.leader(CellId(0)));
     let _third = elect("third");
-    depose(second);
+    drop(second);
     let seen = await_leader("third").map(|stdout| {
         // The lock may be free briefly between two leaders.
         let leaders = stdout.lines().filter(|line| *line != "null");

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use lockstep_local::latency::latency_limit;
 use lockstep_proxy::v1::*;
 use tonic::Code;
 use tonic_reflection::pb::v1::ServerReflectionRequest;
@@ -113,11 +112,7 @@ fn silent_caller_expires_on_time_with_its_stream_open() {
         let granted = client.acquire(acquire(&waiter, 1, 60_000)).await.unwrap();
         assert_eq!(granted.get_ref().outcome(), Outcome::Granted);
         // A renewal by the proxy would add a whole TTL, or never end.
-        assert!(
-            sent.elapsed() >= ttl && acknowledged.elapsed() < latency_limit(2 * ttl),
-            "{:?}",
-            sent.elapsed()
-        );
+        assert!(sent.elapsed() >= ttl && acknowledged.elapsed() < 2 * ttl, "{:?}", sent.elapsed());
         assert_eq!(renew(&holder, 2).await, Err("SESSION_EXPIRED".into()));
         assert_eq!(renew("junk", 3).await, Err("INVALID".into()));
         assert!(renew(&waiter, 4).await.is_ok());
