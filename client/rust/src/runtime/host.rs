@@ -126,7 +126,8 @@ impl Host for SystemHost {
         let credentials = credentials.clone();
         Box::pin(async move {
             let choice = getrandom::u32().unwrap_or_default() as usize;
-            let stream = connect_tcp(endpoint.as_str(), choice).await?;
+            let connected = connect_tcp(endpoint.as_str(), choice).await;
+            let stream = connected.map_err(|error| suggest_dev_cluster(&endpoint, error))?;
             stream.set_nodelay(true)?;
             credentials.check_destination(stream.peer_addr()?)?;
             if let Some(reload) = credentials.reload_token() {
@@ -142,6 +143,15 @@ impl Host for SystemHost {
     fn runs_on_other_thread(&self) -> bool {
         !self.process.is_forked() && self.thread != thread::current().id()
     }
+}
+
+/// Adds the next step for a new user, if nothing listens on the default address of `lockstep dev`.
+fn suggest_dev_cluster(endpoint: &str, error: io::Error) -> io::Error {
+    if endpoint != "127.0.0.1:7400" || error.kind() != io::ErrorKind::ConnectionRefused {
+        return error;
+    }
+    let message = format!("{error}; for local development, start a cluster with `lockstep dev`");
+    io::Error::new(error.kind(), message)
 }
 
 /// Connects, and repeats the lookup and the connect while they are unanswered.
@@ -182,6 +192,16 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
+
+    #[test]
+    fn only_a_refusal_at_the_default_address_suggests_a_dev_cluster() {
+        let suggests = |endpoint, kind: io::ErrorKind| {
+            suggest_dev_cluster(endpoint, kind.into()).to_string().contains("`lockstep dev`")
+        };
+        assert!(suggests("127.0.0.1:7400", io::ErrorKind::ConnectionRefused));
+        assert!(!suggests("127.0.0.1:7400", io::ErrorKind::TimedOut));
+        assert!(!suggests("db1:7400", io::ErrorKind::ConnectionRefused));
+    }
 
     #[tokio::test]
     async fn address_that_drops_packets_does_not_hide_the_next() {
