@@ -1,4 +1,4 @@
-//! An independent safety check of exclusive grants (guarantee 1 in `docs/contributing/architecture.md`).
+//! An independent safety check of exclusive grants (mutual exclusion in `docs/guarantees.md`).
 //!
 //! When a client receives a grant, the checker checks that:
 //!

@@ -1,5 +1,5 @@
 //! The `scale` profile: compares local clusters with different numbers of node groups, as a model of separate
-//! machines. See `docs/reference/performance.md`.
+//! machines. See `loadgen/README.md`.
 //!
 //! Every group has the same cells, leaders and clients at every size. With a fixed cell count, a larger
 //! cluster would run fewer cells per node, and gain from that as well as from its nodes.

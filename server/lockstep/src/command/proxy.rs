@@ -18,7 +18,7 @@ use crate::startup::proxy;
 /// Serve the gRPC and HTTP API.
 ///
 /// A proxy holds no state, so any number can run behind a load balancer. With TLS, it uses one certificate
-/// from `lockstep cert proxy` for both its callers and the cluster. See docs/guide/proxy.md.
+/// from `lockstep cert proxy` for both its callers and the cluster. See docs/ops/proxy.md.
 #[derive(Debug, Args)]
 pub(crate) struct ProxyArgs {
     /// Address for gRPC, HTTP, metrics and probes
@@ -90,7 +90,7 @@ fn serve(arguments: &ProxyArgs) -> Result<()> {
     if tls.is_none() && !address.ip().is_loopback() {
         ensure!(
             arguments.insecure,
-            "refusing to listen on {address} without TLS; configure TLS (see docs/guide/proxy.md), \
+            "refusing to listen on {address} without TLS; configure TLS (see docs/ops/proxy.md), \
              or pass --insecure if every host on the network is trusted"
         );
         tracing::warn!(%address, "listening without TLS because --insecure is set");
