@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -18,7 +18,7 @@ use crate::workload::{KEEP_ALIVE_INTERVAL, Work, Workload};
 
 pub(crate) const WARM_UP: Duration = Duration::from_secs(1);
 /// Timeout for opening all clients.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum concurrent opens. etcd rejects requests when its apply backlog grows too large.
 const OPENING_MAX: usize = 256;
 const OPEN_ATTEMPTS: u32 = 10;
@@ -105,31 +105,68 @@ impl Counters {
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(format!("{error:#}"));
     }
 
-    fn last_error(&self) -> Option<String> {
-        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn totals(&self) -> Totals {
+        Totals {
+            done: self.done.load(Ordering::Relaxed),
+            errors: self.errors.load(Ordering::Relaxed),
+            last_error: self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+        }
     }
 }
 
-/// Counter values at the start or end of a measurement.
-struct Sample {
-    at: Instant,
+/// The operations of all clients so far.
+#[derive(Deserialize)]
+pub(crate) struct Totals {
     done: u64,
     errors: u64,
+    last_error: Option<String>,
+}
+
+/// Totals and CPU times at the start or end of a measurement.
+pub(crate) struct Sample {
+    at: Instant,
+    totals: Totals,
     clients: Duration,
     servers: ThreadTimes,
     machine: Duration,
 }
 
 impl Sample {
-    fn now(counters: &Counters, processes: &[u32]) -> anyhow::Result<Sample> {
+    pub(crate) fn now(totals: Totals, clients_cpu: Duration, servers: &[u32]) -> anyhow::Result<Sample> {
         Ok(Sample {
-            servers: ThreadTimes::now(processes)?,
-            clients: cpu::client_cpu_time(),
-            machine: cpu::machine_cpu_time().unwrap_or_default(),
-            done: counters.done.load(Ordering::Relaxed),
-            errors: counters.errors.load(Ordering::Relaxed),
             at: Instant::now(),
+            totals,
+            clients: clients_cpu,
+            servers: ThreadTimes::now(servers)?,
+            machine: cpu::machine_cpu_time().unwrap_or_default(),
         })
+    }
+
+    /// Fails if no operation succeeded after `from`.
+    pub(crate) fn since(self, from: &Sample) -> anyhow::Result<Measurement> {
+        let clients = self.clients - from.clients;
+        let each_server = self.servers.since(&from.servers);
+        let servers: Duration = each_server.iter().sum();
+        let others = self.machine.saturating_sub(from.machine).saturating_sub(clients + servers);
+        let measurement = Measurement {
+            count: self.totals.done - from.totals.done,
+            seconds: (self.at - from.at).as_secs_f64(),
+            clients_cpu_seconds: clients.as_secs_f64(),
+            servers_cpu_seconds: servers.as_secs_f64(),
+            busiest_cpu_seconds: each_server.iter().max().expect("a system has a server").as_secs_f64(),
+            idle_cpu_seconds: None,
+            others_cpu_seconds: others.as_secs_f64(),
+            errors: self.totals.errors - from.totals.errors,
+            last_error: self.totals.last_error,
+        };
+        if measurement.count == 0 {
+            bail!(
+                "no operation succeeded in {:.0} s ({})",
+                measurement.seconds,
+                measurement.last_error.unwrap_or("no response".to_owned())
+            );
+        }
+        Ok(measurement)
     }
 }
 
@@ -177,37 +214,15 @@ pub(crate) async fn drive<S: Servers>(
     tokio::time::sleep(WARM_UP).await;
 
     let processes = servers.processes();
-    let from = Sample::now(&counters, &processes)?;
+    let from = Sample::now(counters.totals(), cpu::client_cpu_time(), &processes)?;
     while from.at.elapsed() < measured {
         tokio::time::sleep(measured.saturating_sub(from.at.elapsed()).min(POLL_INTERVAL)).await;
-        progress(counters.done.load(Ordering::Relaxed) - from.done, from.at.elapsed());
+        progress(counters.done.load(Ordering::Relaxed) - from.totals.done, from.at.elapsed());
     }
-    let to = Sample::now(&counters, &processes)?;
+    let to = Sample::now(counters.totals(), cpu::client_cpu_time(), &processes)?;
     clients.shutdown().await;
 
-    let clients = to.clients - from.clients;
-    let each_server = to.servers.since(&from.servers);
-    let servers: Duration = each_server.iter().sum();
-    let others = to.machine.saturating_sub(from.machine).saturating_sub(clients + servers);
-    let measurement = Measurement {
-        count: to.done - from.done,
-        seconds: (to.at - from.at).as_secs_f64(),
-        clients_cpu_seconds: clients.as_secs_f64(),
-        servers_cpu_seconds: servers.as_secs_f64(),
-        busiest_cpu_seconds: each_server.iter().max().expect("a system has a server").as_secs_f64(),
-        idle_cpu_seconds,
-        others_cpu_seconds: others.as_secs_f64(),
-        errors: to.errors - from.errors,
-        last_error: counters.last_error(),
-    };
-    if measurement.count == 0 {
-        bail!(
-            "no operation succeeded in {:.0} s ({})",
-            measurement.seconds,
-            measurement.last_error.unwrap_or("no response".to_owned())
-        );
-    }
-    Ok(measurement)
+    Ok(Measurement { idle_cpu_seconds, ..to.since(&from)? })
 }
 
 /// Measures the CPU time of idle servers, in seconds.

@@ -4,14 +4,16 @@
 //! cargo run --release --manifest-path benches/versus/Cargo.toml
 //! ```
 //!
-//! Building requires `protoc` (Debian: protobuf-compiler). Running requires `etcd` and `redis-server`
-//! (Debian: etcd-server, redis-server). `docs/contributing/testing.md` explains the results.
+//! Building requires `protoc`. Running requires `etcd`, `redis-server` and Go. `.ci/setup versus` installs
+//! them, and `docs/reference/performance.md` explains the results.
 //!
-//! One system runs at a time, and all servers are stopped on exit. Except in the [`storm`], all clients use
-//! the same runtime configuration in this process.
+//! One system runs at a time, and all servers are stopped on exit. Except in the [`storm`] and for the [`go`]
+//! libraries, all clients use the same runtime configuration in this process.
 
+mod chart;
 mod cpu;
 mod failover;
+mod go;
 mod load;
 mod program;
 mod report;
@@ -36,7 +38,7 @@ use crate::load::{Measurement, drive};
 use crate::program::Program;
 use crate::report::{FailoverRow, Machine, Report, Row, SystemInfo, is_supported};
 use crate::system::System;
-use crate::system::etcd::Etcd;
+use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd};
 use crate::system::grpc::Grpc;
 use crate::system::lockstep::Lockstep;
 use crate::system::redis::Redis;
@@ -78,6 +80,13 @@ struct Arguments {
     /// Number of times to kill, and to freeze, the leader of each replicated system; 0 skips failover
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(0..=100))]
     failovers: u32,
+    /// etcd's election timeout; 250 equals Lockstep's default. Its heartbeat interval is a tenth of this
+    #[arg(long, value_name = "MS", default_value_t = ELECTION_MS_DEFAULT)]
+    #[arg(value_parser = clap::value_parser!(u64).range(100..=5_000))]
+    etcd_election_ms: u64,
+    /// Save a chart of the throughput
+    #[arg(long, value_name = "FILE")]
+    svg: Option<PathBuf>,
     /// Existing directory on the disk to test [default: next to this executable]
     #[arg(long, value_name = "DIR", global = true)]
     data: Option<PathBuf>,
@@ -134,7 +143,8 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let is_included = |system: &System| !arguments.without.contains(system);
     let systems: Vec<System> = System::value_variants().iter().copied().filter(is_included).collect();
     ensure!(!systems.is_empty(), "--without leaves no system to measure");
-    let replicated: Vec<System> = systems.iter().copied().filter(|system| system.is_replicated()).collect();
+    let replicated: Vec<System> =
+        systems.iter().copied().filter(|system| system.measures_failover()).collect();
     let is_selected = |workload: &Workload| arguments.only.contains(workload);
     let workloads: Vec<Workload> = Workload::value_variants().iter().copied().filter(is_selected).collect();
     let mut loads = schedule(&systems, &workloads, arguments.rounds);
@@ -143,7 +153,12 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     ensure!(loads.len() + faults.len() > 0, "these options leave nothing to measure");
 
     let data = arguments.data()?;
-    let bench = Bench { programs: find_programs(arguments, &systems)?, data };
+    let programs = find_programs(arguments, &systems)?;
+    let needs_go = loads.iter().any(|(_, system)| system.uses_go());
+    let go_pairs = needs_go.then(|| program::build_go("pairs")).transpose();
+    let go_pairs =
+        go_pairs.context("cannot measure the Go libraries (skip them with --without etcd-go,go)")?;
+    let bench = Bench { programs, go_pairs, data, etcd_election_ms: arguments.etcd_election_ms };
 
     let measured = Duration::from_secs(arguments.seconds.into());
     let overhead = load::WARM_UP + SETUP_ESTIMATE;
@@ -161,10 +176,15 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         machine: machine(&bench.data),
         systems: systems.iter().map(info).collect(),
         seconds: arguments.seconds,
+        etcd_election_ms: arguments.etcd_election_ms,
         workloads: bench.run_workloads(&loads, &systems, measured),
         failovers: bench.run_failovers(&faults, &replicated),
     };
     arguments.print(&report)?;
+    if let Some(path) = &arguments.svg {
+        let figure = chart::figure(&report.workloads);
+        std::fs::write(path, figure).with_context(|| format!("cannot write {}", path.display()))?;
+    }
     Ok(!report.has_failures())
 }
 
@@ -182,9 +202,9 @@ fn run_storm(arguments: &Arguments, options: &storm::Options) -> anyhow::Result<
 fn find_programs(arguments: &Arguments, systems: &[System]) -> anyhow::Result<HashMap<System, Program>> {
     let find = |system: &System| {
         let given = match system {
-            System::Etcd => &arguments.etcd,
+            System::Etcd | System::EtcdGo => &arguments.etcd,
             System::Redis => &arguments.redis,
-            System::Lockstep | System::Direct | System::Grpc => &arguments.lockstep,
+            System::Lockstep | System::Direct | System::Grpc | System::Go => &arguments.lockstep,
         };
         Ok((*system, program::find(*system, given.as_deref())?))
     };
@@ -206,7 +226,10 @@ fn schedule<T: Copy>(systems: &[System], cases: &[T], rounds: u32) -> Vec<(T, Sy
 /// Starts, measures and stops one system at a time.
 struct Bench {
     programs: HashMap<System, Program>,
+    /// Built only if a measurement needs it.
+    go_pairs: Option<PathBuf>,
     data: PathBuf,
+    etcd_election_ms: u64,
 }
 
 impl Bench {
@@ -216,6 +239,7 @@ impl Bench {
         systems: &[System],
         measured: Duration,
     ) -> Vec<Row> {
+        let go_pairs = || self.go_pairs.as_deref().expect("the Go program was built");
         let mut rows = BTreeMap::new();
         for (number, &(workload, system)) in (1..).zip(schedule) {
             let mut progress =
@@ -224,7 +248,8 @@ impl Bench {
             let mut update = |done: u64, elapsed: Duration| progress.update(done, elapsed);
             let outcome = self.run(system, async |program, data| match system {
                 System::Etcd => {
-                    drive(&Etcd::start(program, data).await?, workload, measured, &mut update).await
+                    let etcd = Etcd::start(program, data, self.etcd_election_ms).await?;
+                    drive(&etcd, workload, measured, &mut update).await
                 }
                 System::Redis => {
                     drive(&Redis::start(program, data).await?, workload, measured, &mut update).await
@@ -233,6 +258,11 @@ impl Bench {
                     drive(&Lockstep::start(system, program, data)?, workload, measured, &mut update).await
                 }
                 System::Grpc => drive(&Grpc::start(program, data)?, workload, measured, &mut update).await,
+                System::EtcdGo => {
+                    let etcd = Etcd::start(program, data, self.etcd_election_ms).await?;
+                    go::drive(go_pairs(), &etcd, workload, measured)
+                }
+                System::Go => go::drive(go_pairs(), &Grpc::start(program, data)?, workload, measured),
             });
             progress.end(&outcome);
             let row = rows.entry(workload).or_insert_with(|| Row::new(workload, systems.iter().copied()));
@@ -245,8 +275,10 @@ impl Bench {
         let mut rows = BTreeMap::new();
         for (number, &(fault, system)) in (1..).zip(schedule) {
             let outcome = self.run(system, async |program, data| match system {
-                System::Etcd => failover::measure(&Etcd::start(program, data).await?, fault).await,
-                System::Redis => unreachable!("Redis is not replicated"),
+                System::Etcd => {
+                    failover::measure(&Etcd::start(program, data, self.etcd_election_ms).await?, fault).await
+                }
+                System::Redis | System::EtcdGo | System::Go => unreachable!("failover is not scheduled"),
                 System::Lockstep | System::Direct => {
                     failover::measure(&Lockstep::start(system, program, data)?, fault).await
                 }

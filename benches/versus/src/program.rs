@@ -23,15 +23,15 @@ pub(crate) struct Program {
 pub(crate) fn find(system: System, given: Option<&Path>) -> anyhow::Result<Program> {
     let path = match (system, given) {
         (_, Some(given)) => given.to_owned(),
-        (System::Etcd, None) => on_path("etcd").context(
+        (System::Etcd | System::EtcdGo, None) => on_path("etcd").context(
             "`etcd` not found on the PATH: install it (Debian: apt-get install etcd-server), pass \
-             --etcd PATH, or skip it with --without etcd",
+             --etcd PATH, or skip it with --without etcd,etcd-go",
         )?,
         (System::Redis, None) => on_path("redis-server").context(
             "`redis-server` not found on the PATH: install it (Debian: apt-get install redis-server), \
              pass --redis PATH, or skip it with --without redis",
         )?,
-        (System::Lockstep | System::Direct | System::Grpc, None) => build()?,
+        (System::Lockstep | System::Direct | System::Grpc | System::Go, None) => build()?,
     };
     // Do not resolve symlinks: Debian's Redis is a multi-call binary that depends on `argv[0]`.
     let path = std::path::absolute(&path).with_context(|| format!("cannot run {}", path.display()))?;
@@ -58,10 +58,10 @@ fn version(system: System, path: &Path) -> anyhow::Result<String> {
 /// Parses `--version` output. Returns `None` if it is from another program.
 fn version_in(system: System, stdout: &str) -> Option<String> {
     let rest = match system {
-        System::Etcd => stdout.strip_prefix("etcd Version: ")?,
+        System::Etcd | System::EtcdGo => stdout.strip_prefix("etcd Version: ")?,
         // Also matches Valkey.
         System::Redis => stdout.split_once(" server v=")?.1,
-        System::Lockstep | System::Direct | System::Grpc => stdout.strip_prefix("lockstep ")?,
+        System::Lockstep | System::Direct | System::Grpc | System::Go => stdout.strip_prefix("lockstep ")?,
     };
     rest.split_whitespace().next().map(str::to_owned)
 }
@@ -83,19 +83,15 @@ fn build() -> anyhow::Result<PathBuf> {
     built_executable(&building.stdout()).context("cargo did not report the path of `lockstep`")
 }
 
-/// Builds the Go program that runs etcd's clients in a storm, next to this executable.
-pub(crate) fn build_etcd_storm() -> anyhow::Result<PathBuf> {
-    let go = on_path("go").context("`go` not found on the PATH: etcd's official client needs it")?;
-    let path = env::current_exe()?.with_file_name("etcd-storm");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/etcd-storm");
+/// Builds one of the programs in `go`, next to this executable.
+pub(crate) fn build_go(name: &str) -> anyhow::Result<PathBuf> {
+    let go = on_path("go").context("`go` not found on the PATH")?;
+    let path = env::current_exe()?.with_file_name(name);
+    let source = format!("{}/go/{name}", env!("CARGO_MANIFEST_DIR"));
     let mut command = Command::new(go);
-    command.args(["build", "-o"]).arg(&path).current_dir(source);
+    command.args(["build", "-o"]).arg(&path).current_dir(&source);
     let status = Process::spawn_with_stderr(Stdio::inherit(), command).wait(BUILD_TIMEOUT);
-    ensure!(
-        status.is_some_and(|status| status.success()),
-        "failed to build {source}; \"The reconnect storm\" in docs/contributing/testing.md lists its \
-         dependencies"
-    );
+    ensure!(status.is_some_and(|status| status.success()), "failed to build {source}; see Go's output above");
     Ok(path)
 }
 

@@ -16,10 +16,11 @@ use crate::workload::{Work, Workload};
 const NO_WAIT_QUEUE: &str =
     "Redis has no wait queue: clients must poll, so handoffs/s would only measure the polling rate.";
 /// The ratios to report, with their column headings.
-const RATIOS: [(System, System, &str); 3] = [
+const RATIOS: [(System, System, &str); 4] = [
     (System::Lockstep, System::Etcd, "Default vs. etcd"),
     (System::Lockstep, System::Redis, "Default vs. Redis"),
     (System::Grpc, System::Etcd, "gRPC vs. etcd"),
+    (System::Go, System::EtcdGo, "Go vs. etcd's Go"),
 ];
 const LINE_WIDTH: usize = 118;
 /// Fraction of CPUs that other processes may use before the report warns of noise.
@@ -31,6 +32,7 @@ pub(crate) struct Report {
     pub(crate) systems: Vec<SystemInfo>,
     /// Duration of each measurement.
     pub(crate) seconds: u32,
+    pub(crate) etcd_election_ms: u64,
     pub(crate) workloads: Vec<Row>,
     pub(crate) failovers: Vec<FailoverRow>,
 }
@@ -60,6 +62,8 @@ impl SystemInfo {
             System::Lockstep => "Lockstep, 5 nodes, default".to_owned(),
             System::Direct => "With `prefer_leader`".to_owned(),
             System::Grpc => "Over gRPC".to_owned(),
+            System::EtcdGo => "etcd, Go library".to_owned(),
+            System::Go => "Lockstep, Go library".to_owned(),
         }
     }
 }
@@ -122,6 +126,11 @@ impl Row {
         }
     }
 
+    /// Returns `None` if the system was not measured.
+    pub(crate) fn median(&self, system: System) -> Option<f64> {
+        self.cells.iter().find(|cell| cell.system == system)?.median
+    }
+
     /// Records one round and updates the medians and ratios.
     pub(crate) fn add(&mut self, system: System, outcome: anyhow::Result<Measurement>) {
         let cell = self.cells.iter_mut().find(|cell| cell.system == system).expect("system is included");
@@ -134,9 +143,7 @@ impl Row {
         cell.client_cpus = median(&|measurement| measurement.clients_cpu_seconds / measurement.seconds);
         cell.server_cpus = median(&|measurement| measurement.servers_cpu_seconds / measurement.seconds);
         cell.busiest_cpu_us = median(&|measurement| busiest_cpu_us(self.workload, measurement));
-        let median_of =
-            |system| self.cells.iter().find(|cell| cell.system == system).and_then(|cell| cell.median);
-        let ratio = |(of, to, _)| Some(Ratio { of, to, ratio: median_of(of)? / median_of(to)? });
+        let ratio = |(of, to, _)| Some(Ratio { of, to, ratio: self.median(of)? / self.median(to)? });
         self.ratios = RATIOS.into_iter().filter_map(ratio).collect();
     }
 }
@@ -201,7 +208,12 @@ fn score(workload: Workload, measurement: &Measurement) -> f64 {
 }
 
 pub(crate) fn is_supported(workload: Workload, system: System) -> bool {
-    !(workload.work() == Work::Handoffs && system == System::Redis)
+    match workload.work() {
+        Work::Pairs => true,
+        Work::Handoffs => system != System::Redis,
+        // The libraries schedule their own keep-alives.
+        Work::KeepAlives => !system.uses_go(),
+    }
 }
 
 /// Returns the largest deviation of a round from the median, in percent.
@@ -310,8 +322,9 @@ impl Report {
     fn write_failovers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rounds = self.failovers.iter().flat_map(|row| &row.cells).map(|cell| cell.gaps_ms.len()).max();
         let mut header = vec![format!("Failover gap, median of {}", rounds.unwrap_or(0))];
-        header
-            .extend(self.systems.iter().filter(|info| info.system.is_replicated()).map(SystemInfo::heading));
+        header.extend(
+            self.systems.iter().filter(|info| info.system.measures_failover()).map(SystemInfo::heading),
+        );
         let rows = self
             .failovers
             .iter()
@@ -333,7 +346,7 @@ impl Report {
                 for failure in &cell.failures {
                     note(f, &format!("{about}: round FAILED: {failure}"))?;
                 }
-                if !is_supported(row.workload, cell.system) {
+                if cell.system == System::Redis && !is_supported(row.workload, cell.system) {
                     note(f, NO_WAIT_QUEUE)?;
                 }
             }
@@ -366,6 +379,7 @@ impl Report {
         for info in &self.systems {
             note(f, &format!("{} {}: {}.", info.system.title(), info.version, info.usage))?;
         }
+        note(f, &format!("etcd's election timeout: {} ms.", self.etcd_election_ms))?;
         let Machine { kernel, cpus, sched_autogroup_enabled, .. } = &self.machine;
         note(f, &format!("Linux {kernel}, with {cpus} CPUs and one disk shared by clients and servers."))?;
         note(
@@ -461,6 +475,7 @@ mod tests {
             machine,
             systems: systems.map(info).into(),
             seconds: 2,
+            etcd_election_ms: 1_000,
             workloads: vec![row],
             failovers: Vec::new(),
         }
@@ -478,6 +493,13 @@ mod tests {
         assert_eq!(values(&text, "1 client, pairs/s"), ["1,100 ±309%", "2,500 ±80%", "2.3x"]);
         assert_eq!(values(&text, "1 client"), ["114 µs", "25 µs"], "a pair is two writes");
         assert!(text.contains("0.25 + 0.50") && text.contains("one scheduler group"), "{text}");
+    }
+
+    #[test]
+    fn bars_are_proportional_and_omit_missing_systems() {
+        let svg = crate::chart::figure(&report(Workload::One, [(2_000, 8_000); 3]).workloads);
+        assert_eq!(svg.matches("<path").count(), 2, "{svg}");
+        assert!(svg.contains("h560.0v") && svg.contains("h140.0v") && svg.contains(">4,000<"), "{svg}");
     }
 
     #[test]

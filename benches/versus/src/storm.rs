@@ -1,7 +1,7 @@
 //! `versus storm`: every client of a cluster reconnects at once, with TLS.
 //!
 //! This is a model. One machine cannot play a large fleet, so the nodes' CPU is capped instead. The load
-//! generator's `storm` profile measures Lockstep, and the Go program in `etcd-storm` does the same with
+//! generator's `storm` profile measures Lockstep, and the Go program in `go/etcd-storm` does the same with
 //! etcd's official client.
 
 mod etcd;
@@ -86,7 +86,8 @@ pub(crate) fn run(
 ) -> anyhow::Result<Report> {
     let loadgen = lockstep.path.with_file_name("lockstep-loadgen");
     ensure!(loadgen.is_file(), "{} not found; build it next to `lockstep`", loadgen.display());
-    let bench = etcd::Bench::new(options, &etcd.path, program::build_etcd_storm()?, &lockstep.path, data)?;
+    let bench =
+        etcd::Bench::new(options, &etcd.path, program::build_go("etcd-storm")?, &lockstep.path, data)?;
     let mut rows = Vec::new();
     for &clients in &options.clients {
         eprintln!("Lockstep, {clients} clients");

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LAST_LINES: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum System {
     Etcd,
     Redis,
@@ -33,6 +33,10 @@ pub(crate) enum System {
     Direct,
     /// Lockstep through its proxy
     Grpc,
+    /// etcd with its Go library
+    EtcdGo,
+    /// Lockstep with its Go library, which uses the proxy
+    Go,
 }
 
 impl System {
@@ -43,22 +47,29 @@ impl System {
             System::Lockstep => "Lockstep",
             System::Direct => "Lockstep direct",
             System::Grpc => "Lockstep gRPC",
+            System::EtcdGo => "etcd Go",
+            System::Go => "Lockstep Go",
         }
     }
 
-    pub(crate) fn is_replicated(self) -> bool {
-        self != System::Redis
+    pub(crate) fn uses_go(self) -> bool {
+        matches!(self, System::EtcdGo | System::Go)
+    }
+
+    /// Redis is not replicated, and the Go program measures only throughput.
+    pub(crate) fn measures_failover(self) -> bool {
+        self != System::Redis && !self.uses_go()
     }
 
     /// Describes the deployment and locking recipe.
     pub(crate) fn usage(self) -> &'static str {
         match self {
             System::Etcd => {
-                "five members with default settings, and one lease per client. Uncontended locks use the \
+                "five members, and one lease per client. Uncontended locks use the \
                  `concurrency` package's recipe, and contended locks the lock service. Clients connect to \
                  the leader. The failover client is connected to every member, and repeats a request on \
-                 the next one after an error or 100 ms, so its gap reflects the cluster rather than a \
-                 client timeout"
+                 the next one after an error or a tenth of the election timeout, so its gap reflects the \
+                 cluster rather than a client timeout"
             }
             System::Redis => {
                 "one node without replication, with `appendfsync always`. Locks use `SET NX PX` with a \
@@ -77,6 +88,11 @@ impl System {
                 "the same nodes behind one proxy, which counts as a server and can be the busiest process. \
                  Each connection has one keep-alive stream. The proxy does not fail"
             }
+            System::EtcdGo => {
+                "etcd's official client, connected to the leader. Each goroutine has a session and a \
+                 `concurrency.Mutex`"
+            }
+            System::Go => "`Client.Do` of the Go library, through one proxy, which counts as a server",
         }
     }
 }

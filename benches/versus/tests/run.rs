@@ -1,4 +1,4 @@
-//! End-to-end tests against real servers. Requires `etcd` and `redis-server` on the PATH.
+//! End-to-end tests against real servers. Requires `etcd`, `redis-server` and `go` on the PATH.
 //!
 //! `LOCKSTEP_BINARY` selects a server that has `lockstep-loadgen` beside it. Otherwise both are built.
 
@@ -58,8 +58,9 @@ fn cells(table: &Value) -> Vec<&Value> {
 #[test]
 fn measures_throughput_and_cpu_of_all_systems() {
     let report = report("--seconds 1 --rounds 1 --failovers 0 --only shared,handoffs,keep-alives");
-    // Redis has no wait queue.
-    let expected = [[true; 5], [true, false, true, true, true], [true; 5]].concat();
+    let without_redis = [true, false, true, true, true, true, true];
+    let without_go = [true, true, true, true, true, false, false];
+    let expected = [[true; 7], without_redis, without_go].concat();
     for field in ["median", "busiest_cpu_us"] {
         let is_measured = |cell: &Value| cell[field].as_f64().is_some_and(|value| value > 0.0);
         let measured: Vec<bool> = cells(&report["workloads"]).into_iter().map(is_measured).collect();
@@ -79,7 +80,16 @@ fn measures_failover_of_replicated_systems() {
     }
 }
 
-/// Also requires root, etcd 3.5, Go and etcd's Go client.
+#[test]
+fn etcd_uses_the_given_election_timeout() {
+    let report = report("--rounds 0 --failovers 1 --without lockstep,direct,grpc --etcd-election-ms 3000");
+    for cell in cells(&report["failovers"]) {
+        // With the default, a follower campaigns within 2 s.
+        assert!(cell["gaps_ms"][0].as_f64().expect("a gap") > 2_400.0, "{report:#}");
+    }
+}
+
+/// Also requires root, and etcd 3.5 or later.
 #[test]
 fn small_storm_costs_neither_system_a_lock() {
     let report = report("storm --clients 40 --cpu-percent 50 --seconds 13");
@@ -96,8 +106,10 @@ fn small_storm_costs_neither_system_a_lock() {
 #[test]
 fn interrupt_stops_servers_and_removes_files() {
     let data = directory();
-    let mut process =
-        versus(data.path(), &["--without", "etcd,redis,direct,grpc", "--only", "one", "--seconds", "60"]);
+    let mut process = versus(
+        data.path(),
+        &["--without", "etcd,redis,direct,grpc,etcd-go,go", "--only", "one", "--seconds", "60"],
+    );
     wait_until("all servers run", RUN_TIMEOUT, || (processes_at(data.path()) > 5).then_some(()));
     process.signal(Signal::INT);
     let status = process.wait(lockstep_local::WAIT_TIMEOUT).expect("versus exits");

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use super::{DELAY, Options, Outcome, TTL, WINDOW};
-use crate::system::etcd::{Etcd, MEMBERS};
+use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd, MEMBERS};
 use crate::system::{System, directory};
 
 /// The time allowed for the clients to start, and to exit.
@@ -82,6 +82,7 @@ impl<'b> Bench<'b> {
         let mut etcd = tokio::runtime::Runtime::new()?.block_on(Etcd::start_with(
             self.etcd,
             directory,
+            ELECTION_MS_DEFAULT,
             Some(directory),
         ))?;
         let members = || caps.iter().zip(etcd.members.iter().map(Process::id));

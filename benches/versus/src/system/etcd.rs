@@ -3,8 +3,8 @@
 //! An uncontended acquire is one transaction. Contended acquires use the server-side lock service. Clients
 //! connect to the leader, because forwarding through a follower is expensive, especially for keep-alives.
 //!
-//! Members get only their names, directories, addresses and certificates. Without TLS, these are flags that
-//! etcd 3.4 to 3.6 share.
+//! Members get only their names, directories, addresses, certificates and timing. Without TLS, these are
+//! flags that etcd 3.4 to 3.7 share.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::Path;
@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{System, directory, wait_until_ready};
 use crate::failover::Replicated;
+use crate::go;
 use crate::load::{self, KeepAliveTimer};
 use crate::workload::{TTL, Work, Workload};
 
@@ -31,9 +32,10 @@ pub(crate) const MEMBERS: usize = 5;
 /// TTL of the placeholder lease that opens a keep-alive stream. It must outlast any measurement.
 const CONNECTION_TTL_SECONDS: i64 = 86_400;
 const STREAM_ENDED: &str = "keep-alive stream closed";
-/// Request timeout of the failover client, a tenth of etcd's election timeout. A follower forwards requests
-/// to a dead leader without reporting an error, so a longer timeout would hide how soon the cluster recovers.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
+/// The default of etcd's `--election-timeout`.
+pub(crate) const ELECTION_MS_DEFAULT: u64 = 1_000;
+/// The ratio between etcd's default election timeout and heartbeat interval.
+const HEARTBEATS_PER_ELECTION: u64 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 pub(crate) struct Etcd {
@@ -45,12 +47,13 @@ pub(crate) struct Etcd {
     pub(crate) tls_urls: Vec<String>,
     /// The index of the first leader.
     pub(crate) leader: usize,
+    heartbeat_ms: u64,
     _directory: TempDir,
 }
 
 impl Etcd {
-    pub(crate) async fn start(program: &Path, parent_dir: &Path) -> anyhow::Result<Etcd> {
-        Etcd::start_with(program, parent_dir, None).await
+    pub(crate) async fn start(program: &Path, parent_dir: &Path, election_ms: u64) -> anyhow::Result<Etcd> {
+        Etcd::start_with(program, parent_dir, election_ms, None).await
     }
 
     /// With `certs`, a directory that has `ca.crt`, `member.crt` and `member.key`, the members require mutual
@@ -59,6 +62,7 @@ impl Etcd {
     pub(crate) async fn start_with(
         program: &Path,
         parent_dir: &Path,
+        election_ms: u64,
         certs: Option<&Path>,
     ) -> anyhow::Result<Etcd> {
         let directory = directory(parent_dir, System::Etcd)?;
@@ -70,6 +74,7 @@ impl Etcd {
         let cluster: Vec<String> =
             names.iter().zip(&peers).map(|(name, peer)| format!("{name}={peer}")).collect();
         let cluster = cluster.join(",");
+        let heartbeat_ms = election_ms / HEARTBEATS_PER_ELECTION;
         let start = |index: usize| {
             let name = &names[index];
             let peer = &peers[index];
@@ -90,11 +95,13 @@ impl Etcd {
             command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
             command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]);
+            command.arg(format!("--election-timeout={election_ms}"));
+            command.arg(format!("--heartbeat-interval={heartbeat_ms}"));
             Process::spawn(command)
         };
         let mut members: Vec<Process> = (0..MEMBERS).map(start).collect();
         let leader = wait_until_ready(System::Etcd, &mut members, async || leader_of(&urls).await).await?;
-        Ok(Etcd { members, urls, tls_urls, leader, _directory: directory })
+        Ok(Etcd { members, urls, tls_urls, leader, heartbeat_ms, _directory: directory })
     }
 }
 
@@ -131,16 +138,17 @@ impl Replicated for Etcd {
     }
 
     async fn open_client(&self) -> anyhow::Result<impl AsyncFnMut() -> anyhow::Result<()>> {
-        let mut endpoints = Endpoints(VecDeque::new());
+        let attempt_timeout = Duration::from_millis(self.heartbeat_ms);
+        let mut endpoints = Endpoints { members: VecDeque::new(), attempt_timeout };
         for url in &self.urls {
             let mut api = Api::connect([url], None).await?;
             // The connection is lazy, and must not be opened during the gap.
             api.status().await?;
-            endpoints.0.push_back(api);
+            endpoints.members.push_back(api);
         }
-        endpoints.0.rotate_left(self.leader);
+        endpoints.members.rotate_left(self.leader);
         // The lease outlasts the round, so it needs no keep-alives.
-        let lease = endpoints.0[0].lease_grant(i64::try_from(TTL.as_secs())?, None).await?.id();
+        let lease = endpoints.members[0].lease_grant(i64::try_from(TTL.as_secs())?, None).await?.id();
         let lock = Workload::One.lock(0);
         Ok(async move || {
             let own = endpoints.retry(async |api| acquire_uncontended(api, &lock, lease).await).await;
@@ -153,19 +161,34 @@ impl Replicated for Etcd {
 /// A connection to every member, with the one in use first.
 ///
 /// `etcd_client`'s own balancer would keep sending a share of the requests to a silent member.
-struct Endpoints(VecDeque<Api>);
+struct Endpoints {
+    members: VecDeque<Api>,
+    /// A follower forwards requests to a dead leader without reporting an error, so a long timeout would hide
+    /// how soon the cluster recovers.
+    attempt_timeout: Duration,
+}
 
 impl Endpoints {
     /// Repeats an idempotent request until it succeeds, and moves to the next member after each failure. The
     /// caller must limit the total time.
     async fn retry<T>(&mut self, request: impl AsyncFn(&mut Api) -> anyhow::Result<T>) -> T {
         loop {
-            if let Ok(Ok(response)) = tokio::time::timeout(ATTEMPT_TIMEOUT, request(&mut self.0[0])).await {
+            if let Ok(Ok(response)) =
+                tokio::time::timeout(self.attempt_timeout, request(&mut self.members[0])).await
+            {
                 return response;
             }
-            self.0.rotate_left(1);
+            self.members.rotate_left(1);
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+}
+
+impl go::Target for Etcd {
+    const LIBRARY: &str = "etcd";
+
+    fn endpoint(&self) -> String {
+        self.urls[self.leader].clone()
     }
 }
 

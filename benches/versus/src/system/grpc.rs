@@ -19,6 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::lockstep::Lockstep;
 use crate::failover::Replicated;
+use crate::go;
 use crate::load::{self, Client as _, Connection as _, KeepAliveTimer, Servers as _};
 use crate::workload::{KEEP_ALIVE_INTERVAL, NAMESPACE, TTL, Work, Workload};
 
@@ -39,6 +40,14 @@ impl Grpc {
         let nodes = Lockstep::start(super::System::Grpc, program, parent_dir)?;
         let (proxy, address) = nodes.cluster.start_proxy(&[]).context("starting the proxy")?;
         Ok(Grpc { proxy, address, nodes })
+    }
+}
+
+impl go::Target for Grpc {
+    const LIBRARY: &str = "lockstep";
+
+    fn endpoint(&self) -> String {
+        self.address.to_string()
     }
 }
 
