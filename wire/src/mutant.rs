@@ -27,7 +27,7 @@ macro_rules! mutant {
 
 macro_rules! mutants {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)+) => {
-        /// A deliberate violation of one of the guarantees in `docs/contributing/architecture.md`.
+        /// A deliberate violation of one of the guarantees in `docs/guarantees.md`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Mutant {
             $($(#[$doc])* $variant,)+

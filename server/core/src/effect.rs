@@ -46,7 +46,7 @@ pub struct RecordHead {
     pub index: LogIndex,
 }
 
-/// A fatal replica error (guarantee 8 of `docs/contributing/architecture.md`).
+/// A fatal replica error (see `docs/guarantees.md`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Halt {
     /// Error message for the operator.

@@ -1,4 +1,4 @@
-//! Oracles that check the guarantees of `docs/contributing/architecture.md`.
+//! Oracles that check the guarantees of `docs/guarantees.md`.
 //!
 //! Oracles use only observable behavior: replies, log records, messages, leadership and time. A request
 //! without a reply has an unknown outcome and is not treated as failed.
