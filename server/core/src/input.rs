@@ -132,7 +132,7 @@ pub enum Input<'a> {
         /// The client connection.
         connection: ConnectionId,
     },
-    /// The wall-clock time, for display only. Delivered about once per second.
+    /// The wall-clock time, for timestamps and the token floor. Delivered about once per second.
     WallClock {
         /// Unix time in milliseconds.
         ms: u64,

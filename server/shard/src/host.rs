@@ -107,7 +107,7 @@ pub struct DialTarget<'a> {
 
 /// A shard's environment: the operating system or the simulator.
 pub trait Host: Network + Disk + Observer<<Self as Network>::Socket> {
-    /// Unix time in milliseconds, for display only.
+    /// Unix time in milliseconds, for timestamps and the token floor. No timeout depends on it.
     fn wall_clock_ms(&mut self) -> u64;
 
     /// The directory, which the node's shards share. Release it before calling the host again.
