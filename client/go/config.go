@@ -16,6 +16,8 @@ import (
 	"time"
 )
 
+const defaultProxy = "127.0.0.1:7410"
+
 // Config has the settings of a [Client]. An empty field takes its value from the environment variable that it names.
 type Config struct {
 	// Proxies lists addresses as host:port or as URLs. The client uses one IP address at a time. If that fails, it moves
@@ -64,7 +66,7 @@ func (c Config) withDefaults() (Config, error) {
 		getenv = func(string) string { return "" }
 	}
 	if len(c.Proxies) == 0 {
-		c.Proxies = strings.Split(cmp.Or(getenv("LOCKSTEP_PROXY"), "127.0.0.1:7410"), ",")
+		c.Proxies = strings.Split(cmp.Or(getenv("LOCKSTEP_PROXY"), defaultProxy), ",")
 	}
 	switch value := getenv("LOCKSTEP_KEEP_PROXY_ORDER"); value {
 	case "", "false":

@@ -13,6 +13,7 @@ import (
 	"net/url"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"lockstep/internal/pool"
@@ -98,7 +99,7 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 		if ctx.Err() != nil {
 			break
 		}
-		failure = fmt.Errorf("%s: %w", route.URL(), err)
+		failure = fmt.Errorf("%s: %w%s", route.URL(), err, devHint(err))
 
 		delay := backoff(attempt, t.silenceMax/4)
 		response, isResponse := err.(*ServerError)
@@ -136,6 +137,15 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 		sleep(ctx, delay)
 	}
 	return interrupted(ctx, failure)
+}
+
+// devHint returns advice to append to err if nothing listens on the default address, and otherwise "".
+func devHint(err error) string {
+	var dial *net.OpError
+	if errors.Is(err, syscall.ECONNREFUSED) && errors.As(err, &dial) && fmt.Sprint(dial.Addr) == defaultProxy {
+		return "; for local development, start a cluster with `lockstep dev`"
+	}
+	return ""
 }
 
 // backoff returns a random delay that doubles with each attempt, up to a limit.

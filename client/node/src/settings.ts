@@ -7,6 +7,8 @@ import { Credentials } from "./credentials.js";
 import { checkKeys, checkRange, checkText, InvalidArgumentError, invalid } from "./errors.js";
 import { checkListener, type Listener } from "./listener.js";
 
+export const DEFAULT_PROXY = "127.0.0.1:7410";
+
 /** The settings of a client. An option takes precedence over its environment variable. */
 export interface ClientOptions {
   /**
@@ -94,8 +96,7 @@ export function resolveSettings(options: ClientOptions): Settings {
     logger = console,
     listener = {},
   } = options;
-  const { clientId = `${hostname()}/${process.pid}`, proxy = env.LOCKSTEP_PROXY || "127.0.0.1:7410" } =
-    options;
+  const { clientId = `${hostname()}/${process.pid}`, proxy = env.LOCKSTEP_PROXY || DEFAULT_PROXY } = options;
   const keepProxyOrder =
     options.keepProxyOrder ?? parseKeepProxyOrder(env.LOCKSTEP_KEEP_PROXY_ORDER || "false");
   if (typeof keepProxyOrder !== "boolean") throw invalid("keepProxyOrder", "a boolean", keepProxyOrder);

@@ -2,7 +2,7 @@
 
 import { InvalidArgumentError, LockstepError, PermissionDeniedError } from "../errors.js";
 import { type Problem, SESSION_ENDED } from "../protocol.js";
-import type { Settings } from "../settings.js";
+import { DEFAULT_PROXY, type Settings } from "../settings.js";
 import type { Candidates } from "./candidates.js";
 import { SilenceError } from "./exchange.js";
 import { PlaintextError, Rejection } from "./response.js";
@@ -86,6 +86,9 @@ export function explain(failure: NodeJS.ErrnoException, hasAuthenticated: boolea
   }
   if (failure instanceof PlaintextError) {
     return `${message}; if the proxy uses TLS, ${SET_CA}, and use no http:// address`;
+  }
+  if (code === "ECONNREFUSED" && message.split(" ").includes(DEFAULT_PROXY)) {
+    return `${message}; for local development, start a cluster with \`lockstep dev\``;
   }
   if (NOT_HTTP.test(code) && !hasAuthenticated) return `${message}; ${CHECK_PORT}`;
   const tls = parseTlsFailure(failure);

@@ -431,7 +431,7 @@ public final class LockstepClient implements AutoCloseable {
 
         private Builder(Map<String, String> environment) {
             String addresses = environment.getOrDefault("LOCKSTEP_PROXY", "");
-            proxies(addresses.isBlank() ? new String[] {"127.0.0.1:7410"} : addresses.split(",", -1));
+            proxies(addresses.isBlank() ? new String[] {Proxy.DEFAULT_ADDRESS} : addresses.split(",", -1));
             String keepsOrder = environment.getOrDefault("LOCKSTEP_KEEP_PROXY_ORDER", "");
             Arguments.require(keepsOrder.matches("|true|false"),
                 "LOCKSTEP_KEEP_PROXY_ORDER must be true or false, got " + keepsOrder);

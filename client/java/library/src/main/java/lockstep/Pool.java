@@ -1,6 +1,7 @@
 package lockstep;
 
 import java.io.IOException;
+import java.net.ConnectException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.time.Duration;
@@ -298,10 +299,21 @@ final class Pool {
             }
             put(connection);
         } catch (IOException | RuntimeException error) {
-            String why = connection.isClosed() ? "timed out" : error.getMessage();
+            String why = connection.isClosed() ? "timed out" : explain(error, connection.address, port);
             connection.close();
             mutex.run(() -> onDialFailure(connection, new IOException("cannot connect: " + why, error)));
         }
+    }
+
+    /** Describes a failed dial. {@code address} is null if the proxy's name was not resolved. */
+    static String explain(Exception error, InetAddress address, int port) {
+        String why = String.valueOf(error.getMessage());
+        // The kernel's connect timeout is also a ConnectException.
+        boolean isRefused = error instanceof ConnectException && why.startsWith("Connection refused");
+        if (isRefused && Proxy.DEFAULT_ADDRESS.equals(address.getHostAddress() + ":" + port)) {
+            return why + "; for local development, start a cluster with `lockstep dev`";
+        }
+        return why;
     }
 
     /** Stops avoiding an address. Returns whether its open connections make a dial unnecessary. */

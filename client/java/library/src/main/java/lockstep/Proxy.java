@@ -12,6 +12,7 @@ import javax.net.ssl.SSLSocketFactory;
 
 /** A configured proxy: its URL, its connections, and whether it still responds. */
 final class Proxy {
+    static final String DEFAULT_ADDRESS = "127.0.0.1:7410";
     static final String PORT_HINT =
         "check that LOCKSTEP_PROXY names a proxy (usually port 7410), and not a node's client port (usually 7400)";
     static final Duration PROBE_TIMEOUT = Duration.ofSeconds(2);
