@@ -18,13 +18,13 @@ from lockstep.testing import Server
 def test_import_stops_at_a_loss(server: Server) -> None:
     written = []
 
-    def write(row: int, fence: int) -> None:
-        written.append(row)
+    def write(line: str) -> None:
+        written.append(line.partition(" with fence ")[0])
         server.revoke("/ls/shop/import")
 
     with pytest.raises(LockLostError):
-        exec(example("for row in rows"), {"rows": [1, 2], "write": write})
-    assert written == [1]
+        exec(example("# first_lock.py"), {"print": write})
+    assert written == ["importing row 0"]
 
 
 @pytest.mark.anyio

@@ -1,10 +1,10 @@
-"""The load balancers of docs/guide/proxy.md. Each function writes a configuration, and returns a command."""
+"""The load balancers of docs/ops/proxy.md. Each function writes a configuration, and returns a command."""
 
 import pathlib
 import re
 import shlex
 
-GUIDE = (pathlib.Path(__file__).parents[4] / "docs/guide/proxy.md").read_text()
+GUIDE = (pathlib.Path(__file__).parents[4] / "docs/ops/proxy.md").read_text()
 
 
 def snippet(language, start=""):
