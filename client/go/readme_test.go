@@ -1,4 +1,4 @@
-// Every Go snippet in the README is a copy of an example or of a test below.
+// Every Go snippet in the README is a copy of internal/readme, of an example or of a test below.
 
 package lockstep_test
 
@@ -18,7 +18,7 @@ func TestReadmeSnippetsAreTested(t *testing.T) {
 	read := func(path string) string {
 		return strings.ReplaceAll(string(must(os.ReadFile(path))), "\t", "")
 	}
-	tested := read("example_test.go") + read("readme_test.go")
+	tested := read("example_test.go") + read("readme_test.go") + read("internal/readme/main.go")
 	snippets := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(read("README.md"), -1)
 	if len(snippets) == 0 {
 		t.Fatal("found no snippets")

@@ -1,4 +1,4 @@
-// Every Go snippet in the README is a copy of a function below.
+// Every Go snippet in the README is a copy of internal/readme, or of a function below.
 
 package gocronlock_test
 
@@ -81,7 +81,7 @@ func runSnippets(t *testing.T, client *lockstep.Client) {
 }
 
 func TestReadmeSnippetsAreTested(t *testing.T) {
-	tested := string(must(os.ReadFile("readme_test.go")))
+	tested := string(must(os.ReadFile("readme_test.go"))) + string(must(os.ReadFile("internal/readme/main.go")))
 	snippets := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(must(os.ReadFile("README.md")), -1)
 	if len(snippets) == 0 {
 		t.Fatal("found no snippets")
