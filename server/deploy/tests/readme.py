@@ -42,14 +42,11 @@ def generalize(line):
 def run_terminal(stack):
     shell = start(stack, "shell.log", "bash", "-O", "expand_aliases")
     steps = [step for _, block in BLOCKS for step in re.split(r"(?m)^\$ ", block)[1:]]
-    assert len(steps) >= 9, steps
+    assert len(steps) >= 11, steps
     for command, *output in map(str.splitlines, steps):
         print(f"$ {command}", flush=True)
         offset = len(Path("shell.log").read_text())
         print(f"{command}\nprintf '\\nexit %d\\n' $?", file=shell.stdin, flush=True)
-        # A reader would not type the next command before the background one has its lock.
-        if match := re.fullmatch(r"lockstep lock (\S+) .*&", command):
-            print(f"for _ in {{1..200}}; do lockstep get {match[1]} | grep -q token && break; sleep 0.1; done", file=shell.stdin)
         assert expect("shell.log", offset, r"^exit (\d+)$")[1] == "0", Path("shell.log").read_text()
         for line in output:
             expect("shell.log", offset, generalize(line))
@@ -57,11 +54,8 @@ def run_terminal(stack):
 
 def run_python():
     [code] = [block for language, block in BLOCKS if language == "python"]
-    fences = []
-    names = {"row": None, "write": lambda _, fence: fences.append(fence)}
-    exec(re.sub(r"db\d", "127.0.0.1", code), names)
-    assert len(fences) == 1 and fences[0] > 0, fences
-    names["client"].close()
+    output = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60)
+    assert re.fullmatch(r"importing with fence \d+\n", output), output
 
 
 def main(stack):
