@@ -102,7 +102,8 @@ def test_stubborn_work_keeps_its_slot(cluster, start, pool):
     # Waiting in the queue for more than a TTL is no reason to leave.
     pool.expect_no_change(4)
     assert pool.slots() == before, "a slot was released under its work"
-    assert len(cluster.waiters(pool.partitions_lock)) == WAITS_MAX
+    # Rust and Python repeat all their waits once per TTL, which empties the queue for a moment.
+    wait_until(lambda: len(cluster.waiters(pool.partitions_lock)) == WAITS_MAX, "the worker has stopped waiting", 1)
     assert a.warnings("still running") <= 10, "the warnings flood the log"
     a.worker.expect_nothing(a.id)
     a.send("unblock")
