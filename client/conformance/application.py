@@ -41,13 +41,13 @@ class Application:
 
 
 @contextlib.contextmanager
-def undisturbed(cluster, name, **settings):
+def undisturbed(cluster, name, languages=LANGUAGES, **settings):
     """Runs an application, a standby and a partition in each language during a block. Yields the workers."""
     pool = Pool(cluster, name)
     election = f"{name}-election"
     faults_ended = threading.Event()
-    with Workers(cluster, None, ttl=TTL, **settings) as start, ThreadPoolExecutor(len(LANGUAGES)) as executor:
-        workers = [start(language) for language in LANGUAGES]
+    with Workers(cluster, None, ttl=TTL, **settings) as start, ThreadPoolExecutor(len(languages)) as executor:
+        workers = [start(language) for language in languages]
         members = [pool.join(worker, len(workers)) for worker in workers]
         shares = dict.fromkeys(members, 1)
         before = pool.settle(shares), pool.runs()

@@ -52,8 +52,20 @@ def paused(*processes):
             process.send_signal(signal.SIGCONT)
 
 
+def host_name(server):
+    return f"{server}.test"
+
+
 def clean_environment():
     return {key: value for key, value in os.environ.items() if not key.startswith("LOCKSTEP_")}
+
+
+def with_files(files, command):
+    """Wraps a command so that it sees other files. `files` maps each path, such as /etc/hosts, to its replacement."""
+    if not files:
+        return command
+    mounts = "".join(f"mount --bind {shlex.quote(str(source))} {target} && " for target, source in files.items())
+    return ["unshare", "--map-root-user", "--mount", "sh", "-c", f'{mounts}RESOLV_MULTI=on exec "$@"', "sh", *command]
 
 
 def tls_flags(name):
@@ -61,8 +73,12 @@ def tls_flags(name):
 
 
 class Cluster:
-    def __init__(self, directory, addresses=(), client_gid=None, nodes=NODES):
-        """`addresses` replace free ports. Workers and proxies run under `client_gid`, which a firewall can match."""
+    def __init__(self, directory, addresses=(), client_gid=None, nodes=NODES, files=None):
+        """`addresses` replace free ports. Workers and proxies run under `client_gid`, which a firewall can match.
+
+        The servers and the operator's commands see `files`, as in `with_files`.
+        """
+        self._files = files
         self.directory = directory
         self.client_gid = client_gid
         self.nodes = nodes
@@ -85,6 +101,8 @@ class Cluster:
 
     def create(self, grace="0s", settings=""):
         """`settings` are more lines for each node's configuration."""
+        for deny_list in ("denied", "denied-by-proxies"):
+            (self.directory / deny_list).touch()
         self.run("cert ca test")
         self.run("cert ca other --dir other")
         for name in ("ops", "app", "edge"):
@@ -118,7 +136,7 @@ class Cluster:
             admins = ["cert:ops"]
             timing.rebalance_delay_ms = 0
             listen.http = "{self.addresses[f"{node}-http"]}"
-            tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key" }}
+            tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key", deny_list = "denied" }}
             cluster = {{ members = [{self._members}], cells = 2, shards = 1, segment_mib = 4 }}
             {settings}
         """)
@@ -128,7 +146,7 @@ class Cluster:
         if name in self.nodes:
             self.run(f"cert node {name} --host {self.addresses[name].split(':')[0]},{BALANCER_NAME} {options}")
         elif name == "edge":
-            self.run(f"cert proxy edge --host {HOST},{PROXY_NAME} {options}")
+            self.run(f"cert proxy edge --host {HOST},{PROXY_NAME},{','.join(map(host_name, PROXIES))} {options}")
         else:
             self.run(f"cert client {name} {options}")
 
@@ -162,7 +180,7 @@ class Cluster:
         self._kill(self.processes)
 
     def _command(self, arguments, **options):
-        command = [BINARY, *shlex.split(arguments)]
+        command = with_files(self._files, [BINARY, *shlex.split(arguments)])
         return subprocess.Popen(command, cwd=self.directory, env=clean_environment(), text=True, **options)
 
     def run(self, arguments, check=True):
@@ -188,6 +206,7 @@ class Cluster:
                 self._spawn(server, f"serve --config {server}.toml")
             else:
                 options = f"--listen {self.addresses[server]} --endpoints {self.join(self.proxy_endpoints)}"
+                options += " --tls-deny-list denied-by-proxies"
                 self._spawn(server, f"proxy {options} {tls_flags('edge')}", group=self.client_gid)
         for proxy in set(servers) & set(PROXIES):
             self._await_proxy(f"https://{self.addresses[proxy]}")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import FOLLOWERS, NODES, PROXIES, clean_environment
+from cluster import FOLLOWERS, NODES, PROXIES, clean_environment, with_files
 
 LANGUAGES = ("go", "node", "java", "python", "rust")
 # These connect to the nodes. The others connect to proxies.
@@ -42,9 +42,19 @@ libraries = only(*LANGUAGES)
 
 class Worker:
     def __init__(
-        self, language, cluster, *, ttl=6, servers=None, nodes=FOLLOWERS, proxies=PROXIES, hosts=None, **settings
+        self,
+        language,
+        cluster,
+        *,
+        ttl=6,
+        servers=None,
+        nodes=FOLLOWERS,
+        proxies=PROXIES,
+        files=None,
+        stderr=None,
+        **settings,
     ):
-        """`ttl` is in seconds, and `hosts` replaces /etc/hosts for this worker.
+        """`ttl` is in seconds. The worker sees `files`, as in `with_files`. A descriptor in `stderr` replaces its log.
 
         A native client starts at one of `nodes`. It discovers the rest, so its `servers` are all nodes.
         `settings` override `LOCKSTEP_*` variables, and None removes one.
@@ -64,18 +74,15 @@ class Worker:
         self.transcript = []
         self._queues = {}
         command = [Path(os.environ["LOCKSTEP_WORKERS"]) / f"{language}-worker"]
-        if hosts:
-            script = 'mount --bind "$0" /etc/hosts && RESOLV_MULTI=on exec "$1"'
-            command = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, hosts, *command]
         with open(self.log, "w") as log:
             self.process = subprocess.Popen(
-                command,
+                with_files(files, command),
                 cwd=cluster.directory,
                 group=cluster.client_gid,
                 env=clean_environment() | variables,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                stderr=log,
+                stderr=stderr or log,
                 encoding="utf-8",
             )
         self._reader = threading.Thread(target=self._read, daemon=True)

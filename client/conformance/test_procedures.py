@@ -32,6 +32,16 @@ def test_all_languages_survive_the_rotation_of_certificates(cluster):
         time.sleep(max(0, expiry - time.monotonic()))
 
 
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_replaced_certificate_is_denied_on_the_nodes_before_the_proxies(cluster, language):
+    fingerprint = cluster.run("cert show --fingerprint certs/shop.crt")
+    with undisturbed(cluster, NAME, [language], **SHOP):
+        cluster.issue("shop", "--force")
+        (cluster.directory / "denied").write_text(fingerprint)
+        time.sleep(15)
+        (cluster.directory / "denied-by-proxies").write_text(fingerprint)
+
+
 def test_all_languages_survive_the_rotation_of_the_ca(cluster):
     def finish_step():
         time.sleep(RELOAD_SECONDS)

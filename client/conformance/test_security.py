@@ -144,3 +144,18 @@ def test_removed_ca_is_refused_even_if_the_server_resumes_sessions(cluster, star
         worker.expect_nothing("standby")
         cluster.install("own-ca.crt", "certs/ca.crt")
         worker.expect("standby", "acquired")
+
+
+@libraries
+def test_truncated_token_costs_no_lock(cluster, start, name):
+    cluster.install("own.token", "app.token")
+    worker = start(TOKEN_FILE="own.token")
+    fence = worker.acquire("a", name)
+    worker.acquire("lease", f"{name}-lease", "lease:60000")
+    path = cluster.directory / "own.token"
+    token = path.read_text()
+    path.write_text(token[: len(token) // 2])
+    time.sleep(8)
+    worker.expect_held("a", fence)
+    worker.ask("renew lease 60000", "renewed")
+    assert worker.log.read_text().count("cannot reload the token file") == 1

@@ -129,7 +129,9 @@ def test_silent_connections_are_dropped_together(cluster, start, name):
 @only(*HTTP)
 def test_holder_fails_over_between_the_addresses_of_a_name(cluster, start, name):
     with Relay(cluster) as first, Relay(cluster, PROXIES[1], SECOND_HOST, first.port):
-        worker = start(ttl=10, hosts=cluster.publish(HOST, SECOND_HOST), PROXY=f"{PROXY_NAME}:{first.port}")
+        worker = start(
+            ttl=10, files={"/etc/hosts": cluster.publish(HOST, SECOND_HOST)}, PROXY=f"{PROXY_NAME}:{first.port}"
+        )
         fence = worker.acquire("a", name)
         for proxy in PROXIES:
             with cluster.frozen(proxy):
@@ -165,7 +167,7 @@ def test_clients_spread_unless_they_keep_the_order(cluster, start, name, has_one
 @only("go", "node", "reference")
 def test_failure_resolves_the_name_again(cluster, start, name):
     with Relay(cluster) as first, Relay(cluster, PROXIES[1], SECOND_HOST, first.port):
-        worker = start(ttl=10, hosts=cluster.publish(HOST), PROXY=f"{PROXY_NAME}:{first.port}")
+        worker = start(ttl=10, files={"/etc/hosts": cluster.publish(HOST)}, PROXY=f"{PROXY_NAME}:{first.port}")
         fence = worker.acquire("a", name)
         cluster.publish(SECOND_HOST)
         # Go's resolver caches the hosts file for this long.

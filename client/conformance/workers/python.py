@@ -108,6 +108,7 @@ class Worker:
         self.metrics = metrics
         self.tasks = {}
         self.holds = {}
+        self.closed_holds = []
         self.pools = {}
         self.elections = {}
         # By ID, the first name of an `acquire-all`, and the event that ends the work of a `run`.
@@ -242,6 +243,14 @@ class Worker:
                 await self.client.lock(name).try_acquire()
                 gc.collect()
                 emit("discarded", id)
+            case "chdir", path:
+                os.chdir(path)
+                emit("changed", id)
+            case "churn", name, count:
+                for _ in range(int(count)):
+                    async with lockstep.AsyncClient() as client:
+                        self.closed_holds.append(await client.lock(name).acquire())
+                emit("churned", id)
             case ("leave",):
                 self.pools[id].leave.set()
             case ("unblock",):

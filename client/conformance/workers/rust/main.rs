@@ -93,6 +93,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut senders: HashMap<String, UnboundedSender<Command>> = HashMap::new();
     let mut pools: HashMap<String, Arc<Pool>> = HashMap::new();
     let mut elections: HashMap<String, Lock> = HashMap::new();
+    let mut closed_guards = Vec::new();
     let mut tasks = JoinSet::new();
     println!("ready");
     while let Some(line) = lines.recv().await {
@@ -119,6 +120,18 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 let pool = Arc::new(Pool::default());
                 pools.insert(id.to_owned(), Arc::clone(&pool));
                 pool.start(client.clone(), line);
+            }
+            ["chdir", id, path] => {
+                std::env::set_current_dir(path)?;
+                println!("changed {id}");
+            }
+            ["churn", id, name, count] => {
+                for _ in 0..count.parse()? {
+                    let other = Client::connect_lazy(Config::from_env()?)?;
+                    closed_guards.push(other.lock(name).await?);
+                    other.close().await;
+                }
+                println!("churned {id}");
             }
             ["leave", id] => pools[id].leave.trigger(),
             ["unblock", id] => pools[id].unblock.trigger(),
