@@ -235,6 +235,11 @@ impl Leases {
         self.refusals
     }
 
+    /// Closes the connection. The next call connects again.
+    pub(crate) fn disconnect(&mut self) {
+        self.link.close();
+    }
+
     fn insert(&mut self, id: CallId, call: LeaseCall, is_background: bool, now: Time) {
         let wait_until = now.plus_ms(call.options().map_or(0, |options| options.wait_ms.into()));
         if let LeaseOperation::Renew { ttl_ms: ttl_ms @ 1.. } = call.operation {

@@ -297,6 +297,15 @@ impl ClientCore {
         self.sessions.is_empty() && self.outstanding_total() == 0
     }
 
+    /// Closes the connections for sessions and leases, unless they are in use. The next call connects again.
+    pub fn disconnect_if_idle(&mut self) {
+        if self.is_idle() {
+            self.link.close();
+            self.leases.disconnect();
+            self.flush();
+        }
+    }
+
     /// Runs before every input, so that expired leases take effect before any reply is handled.
     fn advance_time(&mut self, now: Time) {
         self.now = self.now.max(now);

@@ -15,12 +15,14 @@ use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use lockstep_client_core::link::AddressBook;
 use lockstep_client_core::{
     Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap, LossReason,
     Outcome, SessionKey, Time,
 };
 use lockstep_wire::reply::EndReason;
 use tokio::sync::{mpsc, oneshot};
+use tracing::field::{debug, display};
 
 use crate::driver::handle::{Command, Granted, Handle, HandleInner, OpenSession, Spare};
 use crate::driver::operation::{Operation, ReplySender};
@@ -30,6 +32,7 @@ use crate::error::Error;
 use crate::listener::Reporter;
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::{Connecting, Host};
+use crate::runtime::log::log;
 use crate::runtime::socket::{SocketEvent, Sockets};
 use crate::runtime::token_source::TokenSource;
 
@@ -86,6 +89,7 @@ struct Driver {
     token_reloaded_at: Time,
     reporter: Option<Reporter>,
     core: ClientCore,
+    book: AddressBook,
     cell: lockstep_wire::CellId,
     inbox: mpsc::UnboundedReceiver<Command>,
     /// Weak, so that the driver stops once all handles, sessions and holds are dropped.
@@ -116,6 +120,7 @@ impl Driver {
     ) -> Driver {
         Driver {
             cell: config.cell,
+            book: config.book.clone(),
             host: Arc::clone(&inner.host),
             credentials,
             token_reloaded_at: inner.host.now(),
@@ -143,6 +148,10 @@ impl Driver {
         let mut sleep = Box::pin(tokio::time::sleep(IDLE_MAX));
         let mut sleeps_until = Time::NEVER;
         loop {
+            // The application may keep guards, and with them this driver, long after it has closed the client.
+            if self.is_closed {
+                self.core.disconnect_if_idle();
+            }
             self.poll_core();
             if !self.core.has_lease_calls() {
                 self.closers.clear();
@@ -200,6 +209,7 @@ impl Driver {
             self.credentials.reload_token();
         }
         self.core.on_tick(now);
+        self.host.prefetch(&self.book);
     }
 
     /// A connection keeps the token that it started with. The core must already know the new one when the
@@ -288,6 +298,7 @@ impl Driver {
             Command::CloseAll { reply } => {
                 self.watches.close(&mut self.core, now);
                 self.is_closed = true;
+                self.spare = None;
                 self.abandon_lost_sets(now);
                 let (closer, leases_done) = oneshot::channel();
                 self.closers.push(closer);
@@ -356,15 +367,14 @@ impl Driver {
         while let Some(action) = self.core.poll_action() {
             match action {
                 Action::Connect { connection, endpoint } => {
-                    tracing::debug!(%endpoint, "connecting");
+                    log!(DEBUG, endpoint = display(endpoint.clone()); "connecting");
                     let connecting = self.connect(endpoint);
                     self.sockets.connect(connection, connecting);
                 }
                 Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),
                 Action::Disconnect { connection } => {
-                    tracing::debug!(
-                        connection = connection.0,
-                        last_error = self.core.last_error(),
+                    log!(
+                        DEBUG, connection = connection.0, last_error = self.core.last_error();
                         "disconnecting from member"
                     );
                     self.sockets.disconnect(connection);
@@ -373,7 +383,7 @@ impl Driver {
             }
         }
         if self.core.poll_retry() {
-            tracing::warn!(last_error = self.core.last_error(), "cannot reach the cluster; retrying");
+            log!(WARN, last_error = self.core.last_error(); "cannot reach the cluster; retrying");
         }
         self.report_retries();
         if self.core.poll_denial() {
@@ -413,7 +423,7 @@ impl Driver {
     fn deliver(&mut self, event: Event) {
         match event {
             Event::Queued { call, position } => {
-                tracing::debug!(call = call.0, position, "acquire queued");
+                log!(DEBUG, call = call.0, position = position; "acquire queued");
                 let is_queued = match self.pending.get(&call) {
                     Some(PendingCall::Acquire { acquire, .. }) => &acquire.state.is_queued,
                     Some(PendingCall::Lease { is_queued: Some(is_queued), .. }) => is_queued,
@@ -446,20 +456,21 @@ impl Driver {
     }
 
     fn log_condition(&self, state: &SessionState, condition: Condition) {
-        let cell = self.cell;
-        let last_error = self.core.last_error();
+        let cell = display(self.cell);
         match (state.condition(), condition) {
             (_, Condition::Jeopardy) => {
-                tracing::warn!(%cell, last_error, "keep-alives are overdue; do not rely on any lock until \
-                    the cluster responds");
+                log!(
+                    WARN, cell = cell, last_error = self.core.last_error();
+                    "keep-alives are overdue; do not rely on any lock until the cluster responds"
+                );
             }
             (Condition::Jeopardy, Condition::Safe) => {
-                tracing::info!(%cell, "session recovered")
+                log!(INFO, cell = cell; "session recovered")
             }
             (_, Condition::Ended(loss)) if loss != LossReason::Ended(EndReason::Closed) => {
-                tracing::warn!(%cell, %loss, "session ended");
+                log!(WARN, cell = cell, loss = display(loss); "session ended");
             }
-            (_, _) => tracing::debug!(%cell, ?condition, "session condition changed"),
+            (_, _) => log!(DEBUG, cell = cell, condition = debug(condition); "session condition changed"),
         }
     }
 

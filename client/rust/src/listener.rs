@@ -10,6 +10,7 @@ use lockstep_client_core::Time;
 
 use crate::error::Error;
 use crate::runtime::host::Host;
+use crate::runtime::log::log;
 
 /// Receives a client's events, for metrics. Set it in [`Config::listener`](crate::Config::listener).
 ///
@@ -62,7 +63,7 @@ pub(crate) struct Reporter {
 impl Reporter {
     pub(crate) fn report(&self, event: impl FnOnce(&dyn Listener)) {
         if catch_unwind(AssertUnwindSafe(|| event(&*self.listener))).is_err() {
-            tracing::error!("the listener panicked");
+            log!(ERROR; "the listener panicked");
         }
     }
 

@@ -78,15 +78,20 @@ impl ClientOptions {
         }
     }
 
-    /// Reads the files. Returns `None` if no option is set.
+    /// Reads the files. Returns `None` if no option is set. Relative paths keep their meaning if the process
+    /// later changes its working directory.
     ///
     /// # Errors
     ///
     /// Fails if the options are incomplete, or a file is unreadable or invalid.
     #[doc(hidden)]
-    pub fn load(self) -> Result<Option<ClientTls>, Error> {
+    pub fn load(mut self) -> Result<Option<ClientTls>, Error> {
         if self == ClientOptions::default() {
             return Ok(None);
+        }
+        for path in [&mut self.ca, &mut self.cert, &mut self.key].into_iter().flatten() {
+            // Symbolic links stay unresolved, because a rotation may swap them.
+            *path = std::path::absolute(&*path).map_err(|error| Error::file(path, error))?;
         }
         self.server_name.as_deref().map(parse_host).transpose()?;
         let files = self.read()?;

@@ -36,7 +36,7 @@ impl AddressBook {
     }
 
     /// Returns all addresses, starting with the one that is most likely to answer.
-    pub(super) fn addresses(&self) -> Vec<String> {
+    pub fn addresses(&self) -> Vec<String> {
         self.lock().addresses.clone()
     }
 

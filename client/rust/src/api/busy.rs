@@ -9,6 +9,7 @@ use lockstep_client_core::LockInfo;
 use crate::api::client::Client;
 use crate::api::shutdown::unless;
 use crate::error::{Error, format_left};
+use crate::runtime::log::log;
 
 /// How long a failed acquire waits for the read that names the holder.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -45,7 +46,8 @@ impl Client {
         if let Some(lock) = self.read_within(name, read_timeout(has_time_limit)).await
             && lock.grace_left_ms > 0
         {
-            tracing::warn!(
+            log!(
+                WARN;
                 "{name} is in a post-restore grace period ({}); no client gets a lock in its namespace \
                  until that ends",
                 format_left(lock.grace_left_ms)

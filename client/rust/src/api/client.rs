@@ -10,6 +10,7 @@ use lockstep_client_core::link::AddressBook;
 use lockstep_client_core::{ClientConfig, Condition, LockInfo, Outcome, Query, Time};
 use lockstep_wire::{CellId, ClusterId, Name, NamespaceHash, Nonce, routing_name};
 use tokio::sync::{Mutex, mpsc, watch};
+use tracing::field::display;
 
 use crate::api::backoff::{BACKOFF_MAX, Redirects};
 use crate::api::claim::Owners;
@@ -22,11 +23,12 @@ use crate::api::session::Session;
 use crate::api::set::HoldSets;
 use crate::api::shutdown::{Shutdown, unless};
 use crate::driver::handle::{Command, Handle, Spare};
-use crate::driver::start;
 use crate::driver::state::SharedRoutes;
+use crate::driver::{exit, start};
 use crate::error::{Error, ErrorKind, unexpected_outcome};
 use crate::listener::Reporter;
 use crate::runtime::host::{self, Host};
+use crate::runtime::log::log;
 use crate::runtime::random::{fill_random, random_seed};
 
 /// How long `Client::close` waits for confirmation.
@@ -112,6 +114,7 @@ impl Client {
     pub fn connect_lazy(config: impl Into<Config>) -> Result<Client, Error> {
         let config = config.into();
         config.validate()?;
+        exit::install();
         Ok(Client::new(host::system()?, config))
     }
 
@@ -244,7 +247,7 @@ impl Client {
     }
 
     pub(crate) fn on_acquire_retried(&self, name: &str, error: &Error) {
-        tracing::warn!(lock = name, %error, "acquire failed; retrying");
+        log!(WARN, lock = name.to_owned(), error = display(error.clone()); "acquire failed; retrying");
         if let Some(reporter) = self.reporter() {
             reporter.report(|it| it.on_retry("acquire", error));
         }
@@ -324,6 +327,7 @@ impl Client {
     pub async fn close(self) {
         self.0.closed.trigger();
         self.0.sets.end_all();
+        self.0.discovery_drivers.send_replace(Vec::new());
         // Send to all cells before waiting for any.
         let close_cell =
             |cell: &Cell| cell.handle.send("closing the client", |reply| Command::CloseAll { reply }).ok();
@@ -489,7 +493,7 @@ impl Client {
         loop {
             match self.cell_of(name).await {
                 Err(error) if error.kind() != ErrorKind::Invalid => {
-                    tracing::warn!(%error, "connect failed; retrying")
+                    log!(WARN, error = display(error); "connect failed; retrying")
                 }
                 result => return result.map(|cell| cell.handle.clone()),
             }

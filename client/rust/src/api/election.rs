@@ -11,6 +11,7 @@ use crate::api::guard::{LockGuard, LockHandle};
 use crate::api::lock::{Lock, while_held};
 use crate::api::shutdown::{Shutdown, unless};
 use crate::error::Error;
+use crate::runtime::log::log;
 
 /// How long work may keep running after a resignation or handover.
 pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -161,8 +162,12 @@ impl Leadership {
     /// leader's work.
     async fn drive<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let lock = self.guard.names().next();
-        let warn =
-            || tracing::warn!(lock, "work is still running 2 s after it was asked to stop; cancelling it");
+        let warn = || {
+            log!(
+                WARN, lock = lock.map(str::to_owned);
+                "work is still running 2 s after it was asked to stop; cancelling it"
+            );
+        };
         with_cleanup(&self.guard, work, warn).await
     }
 

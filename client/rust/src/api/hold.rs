@@ -21,6 +21,7 @@ use crate::driver::state::{HoldState, log_loss};
 use crate::error::{Error, unexpected_outcome};
 use crate::listener::{AcquireTimer, HoldTimer};
 use crate::runtime::host::Host;
+use crate::runtime::log::log;
 
 impl Session {
     /// Acquires an exclusive lock, waiting for up to one day. For other options, use
@@ -182,8 +183,8 @@ impl Hold {
     /// Logs at most once per hold, however many callers wait for it.
     pub(crate) fn warn_of_blocked_wait(&self) {
         if !self.granted.state.has_blocked_wait.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                lock = self.name(),
+            log!(
+                WARN, lock = self.name().to_owned();
                 "still waiting for a lock after 10 s, and this client holds it; if the acquire is nested, \
                  release the outer hold first, or make both reentrant"
             );

@@ -1,4 +1,4 @@
-//! Delays process exit until the main thread's background releases are confirmed.
+//! Delays process exit until the main thread's background releases are confirmed, and the log is written.
 //!
 //! The process ends when `main` returns, even if the client thread still has releases to send. Waiting in a
 //! thread-local destructor keeps each drop non-blocking. glibc and macOS run it on exit; musl does not.
@@ -14,13 +14,12 @@ use tokio::sync::oneshot::{self, Receiver};
 
 use crate::driver::operation::{Operation, ReplySender};
 use crate::error::{Error, ErrorKind};
+use crate::runtime::log;
 use crate::runtime::process::Process;
 
 /// The exit proceeds after this long without a confirmation. It applies even while disconnected, because a
 /// client also loses its connection during an election.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bounds logging, in case the exiting thread holds the lock on the log's output.
-const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 thread_local! {
@@ -32,6 +31,11 @@ struct Releases {
     process: Process,
     /// Each unconfirmed operation and its reply, oldest first.
     pending: VecDeque<(Operation, Receiver<Result<Outcome, Error>>)>,
+}
+
+/// On the main thread, makes the exit wait for the last log events even if no release is ever tracked.
+pub(crate) fn install() {
+    on_main_thread(|_| Some(()));
 }
 
 /// On the main thread, returns a reply channel that the exit waits for.
@@ -106,20 +110,17 @@ impl Drop for Releases {
         if !abandoned.is_empty() {
             log_abandoned(abandoned);
         }
+        log::flush();
     }
 }
 
-/// Logs from a new thread, because a subscriber may panic once this thread's locals are destroyed.
+/// Avoids `log!`, which calls the subscriber. That may panic once this thread's locals are destroyed.
 fn log_abandoned(operations: Vec<String>) {
-    let logger = thread::Builder::new().spawn(move || {
+    log::defer(move || {
         let count = operations.len();
         let first = &operations[..operations.len().min(10)];
         tracing::warn!(count, ?first, "exiting with unconfirmed releases; the locks expire with their TTL");
     });
-    let started = Instant::now();
-    while logger.as_ref().is_ok_and(|logger| !logger.is_finished()) && started.elapsed() < LOG_TIMEOUT {
-        thread::sleep(POLL_INTERVAL);
-    }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use lockstep_client_core::{Batch, ClientCore, Time, WatchEvent, WatchId};
 use tokio::sync::{mpsc, watch};
 
 use crate::error::Error;
+use crate::runtime::log::log;
 
 pub(crate) enum WatchCommand {
     Start(Publisher),
@@ -81,7 +82,9 @@ impl Publishers {
                     publisher.fail(|operation| Error::from_failure(&operation, failure));
                 }
             }
-            WatchEvent::Stalled(reason) => tracing::warn!(reason, "watches are not being served; retrying"),
+            WatchEvent::Stalled(reason) => {
+                log!(WARN, reason = reason; "watches are not being served; retrying")
+            }
         }
     }
 }

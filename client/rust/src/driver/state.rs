@@ -10,6 +10,7 @@ use lockstep_wire::{CellId, FencingToken, SessionId, SessionName};
 use tokio::sync::{Notify, watch};
 
 use crate::listener::HoldTimer;
+use crate::runtime::log::log;
 
 /// A client's route cache, shared with its sessions.
 #[derive(Clone, Debug)]
@@ -136,13 +137,15 @@ impl LossNotifier {
     }
 
     pub(crate) fn request_release(&self) {
-        tracing::info!(lock = self.state.name, fence = self.fence.0, "release requested");
+        log!(INFO, lock = self.state.name.clone(), fence = self.fence.0; "release requested");
         self.state.is_release_requested.store(true, Ordering::Release);
         self.state.release_requested.notify_waiters();
     }
 
     pub(crate) fn notify(self, reason: LossReason) {
-        log_loss(&self.state.name, self.fence, &reason.to_string());
+        if reason != LossReason::Ended(EndReason::Closed) {
+            log_loss(&self.state.name, self.fence, &reason.to_string());
+        }
         self.state.end.get_or_init(|| Some(reason));
     }
 }
@@ -156,5 +159,5 @@ impl Drop for LossNotifier {
 }
 
 pub(crate) fn log_loss(lock: &str, fence: FencingToken, reason: &str) {
-    tracing::warn!(lock, fence = fence.0, reason, "lock lost");
+    log!(WARN, lock = lock.to_owned(), fence = fence.0, reason = reason.to_owned(); "lock lost");
 }

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lockstep_client_core::SharedToken;
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
 
 use crate::error::Error;
+use crate::runtime::blocking;
 use crate::runtime::tls::{self, Tls};
 use crate::runtime::token_source::TokenSource;
 
@@ -70,11 +71,11 @@ impl Credentials {
         self.token.as_ref().map(|source| source.token.clone())
     }
 
-    /// Starts reading the token file again, if there is one. A stalled file system must not block the thread
-    /// that sends keep-alives.
-    pub(crate) fn reload_token(&self) -> Option<JoinHandle<()>> {
+    /// Starts reading the token file again, if there is one and a thread can start. A stalled file system must
+    /// not block the thread that sends keep-alives.
+    pub(crate) fn reload_token(&self) -> Option<oneshot::Receiver<()>> {
         let token = self.token.clone().filter(|token| token.file.is_some())?;
-        Some(tokio::task::spawn_blocking(move || token.reload()))
+        blocking::spawn(move || token.reload()).ok()
     }
 
     /// Checks that these credentials are safe to send to `address`.

@@ -6,22 +6,25 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use lockstep_client_core::Time;
+use lockstep_client_core::link::AddressBook;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
+use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::Sleep;
 
 use crate::error::Error;
-use crate::runtime::clock;
 use crate::runtime::credentials::{Credentials, RELOAD_TIMEOUT};
 use crate::runtime::process::Process;
+use crate::runtime::resolver::Resolver;
 use crate::runtime::tls::handshake;
+use crate::runtime::{clock, log};
 
 /// How often an unanswered TCP connect is repeated.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,6 +47,9 @@ pub trait Host: Debug + Send + Sync {
 
     /// Connects to `host:port`. The future must be polled on the host's runtime.
     fn connect(&self, endpoint: String, credentials: &Credentials) -> Connecting;
+
+    /// Prepares for later connections to the addresses in `book`.
+    fn prefetch(&self, _book: &AddressBook) {}
 
     /// Whether the client's tasks keep running while the calling thread blocks.
     fn runs_on_other_thread(&self) -> bool;
@@ -71,6 +77,7 @@ struct SystemHost {
     process: Process,
     thread: ThreadId,
     runtime: Handle,
+    resolver: Resolver,
 }
 
 /// Returns the process-wide host. Its thread starts on first use and runs until exit.
@@ -90,7 +97,12 @@ pub(crate) fn system() -> Result<Arc<dyn Host>, Error> {
 pub fn current_host() -> Option<Arc<dyn Host>> {
     let process = Process::current();
     let thread = thread::current().id();
-    Some(Arc::new(SystemHost { process, thread, runtime: Handle::try_current().ok()? }))
+    Some(Arc::new(SystemHost {
+        process,
+        thread,
+        runtime: Handle::try_current().ok()?,
+        resolver: Resolver::new(),
+    }))
 }
 
 /// Returns a host with its own thread, which runs until exit.
@@ -109,7 +121,13 @@ impl SystemHost {
         let handle = runtime.handle().clone();
         let run = move || runtime.block_on(std::future::pending::<()>());
         let thread = thread::Builder::new().name("lockstep-client".to_owned()).spawn(run)?;
-        Ok(SystemHost { process: Process::current(), thread: thread.thread().id(), runtime: handle })
+        log::start();
+        Ok(SystemHost {
+            process: Process::current(),
+            thread: thread.thread().id(),
+            runtime: handle,
+            resolver: Resolver::new(),
+        })
     }
 }
 
@@ -124,9 +142,10 @@ impl Host for SystemHost {
 
     fn connect(&self, endpoint: String, credentials: &Credentials) -> Connecting {
         let credentials = credentials.clone();
+        let resolver = self.resolver.clone();
         Box::pin(async move {
             let choice = getrandom::u32().unwrap_or_default() as usize;
-            let connected = connect_tcp(endpoint.as_str(), choice).await;
+            let connected = connect_tcp(|| resolver.resolve(&endpoint), choice).await;
             let stream = connected.map_err(|error| suggest_dev_cluster(&endpoint, error))?;
             stream.set_nodelay(true)?;
             credentials.check_destination(stream.peer_addr()?)?;
@@ -138,6 +157,10 @@ impl Host for SystemHost {
                 None => Ok(Box::new(stream) as Box<dyn Transport>),
             }
         })
+    }
+
+    fn prefetch(&self, book: &AddressBook) {
+        book.addresses().iter().for_each(|name| self.resolver.prefetch(name));
     }
 
     fn runs_on_other_thread(&self) -> bool {
@@ -162,9 +185,12 @@ fn suggest_dev_cluster(endpoint: &str, error: io::Error) -> io::Error {
 ///
 /// One dead address must not hide a name's others. `choice` picks the first among those of the preferred IP
 /// version, and each repeat starts with the next.
-async fn connect_tcp(endpoint: impl ToSocketAddrs + Copy, choice: usize) -> io::Result<TcpStream> {
+async fn connect_tcp<F>(resolve: impl Fn() -> F + Copy, choice: usize) -> io::Result<TcpStream>
+where
+    F: Future<Output = io::Result<Vec<SocketAddr>>>,
+{
     let connect_from = move |turn: usize| async move {
-        let mut addresses: Vec<_> = lookup_host(endpoint).await?.collect();
+        let mut addresses = resolve().await?;
         let preferred = addresses.iter().take_while(|it| it.is_ipv4() == addresses[0].is_ipv4()).count();
         let first = (choice % preferred.max(1) + turn) % addresses.len().max(1);
         addresses.rotate_left(first);
@@ -211,7 +237,8 @@ mod tests {
         let addresses = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
         // Linux drops SYNs while the backlog is full.
         let _queued = TcpStream::connect(addresses[0]).await.unwrap();
-        let stream = tokio::time::timeout(20 * CONNECT_INTERVAL, connect_tcp(&addresses[..], 0)).await;
+        let resolve = || std::future::ready(Ok(addresses.to_vec()));
+        let stream = tokio::time::timeout(20 * CONNECT_INTERVAL, connect_tcp(resolve, 0)).await;
         assert_eq!(stream.unwrap().unwrap().peer_addr().unwrap(), addresses[1]);
     }
 }

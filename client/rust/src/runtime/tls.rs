@@ -6,10 +6,13 @@ pub use lockstep_tls::{ClientOptions as TlsOptions, ClientTls as Tls};
 pub(crate) use lockstep_tls::{blames_local_credentials, describe_io};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tracing::field::display;
 
 use crate::error::Error;
+use crate::runtime::blocking;
 use crate::runtime::credentials::{Credentials, RELOAD_TIMEOUT};
 use crate::runtime::host::Transport;
+use crate::runtime::log::log;
 
 impl Credentials {
     /// Loads TLS files.
@@ -45,9 +48,10 @@ pub(crate) fn from_env() -> Result<Option<Tls>, Error> {
 pub(crate) async fn handshake(tls: Tls, endpoint: &str, stream: TcpStream) -> io::Result<Box<dyn Transport>> {
     let reloading = tls.clone();
     // A stalled file system must not block the thread that sends keep-alives.
-    let reload = tokio::task::spawn_blocking(move || reloading.reload());
-    if let Ok(Ok(Err(error))) = tokio::time::timeout(RELOAD_TIMEOUT, reload).await {
-        tracing::warn!(%error, "cannot reload the TLS files; using the previous ones");
+    if let Ok(reload) = blocking::spawn(move || reloading.reload())
+        && let Ok(Ok(Err(error))) = tokio::time::timeout(RELOAD_TIMEOUT, reload).await
+    {
+        log!(WARN, error = display(error); "cannot reload the TLS files; using the previous ones");
     }
     let name = tls.server_name(endpoint).map_err(io::Error::other)?;
     Ok(Box::new(TlsConnector::from(tls.config()).connect(name, stream).await?))

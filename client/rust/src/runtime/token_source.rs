@@ -7,6 +7,9 @@ use std::sync::{Arc, Mutex};
 
 use lockstep_client_core::SharedToken;
 use lockstep_wire::policy::BearerToken;
+use tracing::field::display;
+
+use crate::runtime::log::log;
 
 /// A fixed bearer token, or the one last read from a file. Clones share reloads.
 #[derive(Clone, Debug)]
@@ -52,7 +55,9 @@ impl TokenSource {
         match result {
             Ok(token) => self.token.replace(token),
             Err(_) if was_broken => {}
-            Err(error) => tracing::warn!(%error, "cannot reload the token file; using the previous token"),
+            Err(error) => {
+                log!(WARN, error = display(error); "cannot reload the token file; using the previous token");
+            }
         }
     }
 }

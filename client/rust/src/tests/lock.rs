@@ -420,7 +420,9 @@ async fn retries_are_logged_and_each_lost_lock_once() {
     client.lock(OTHER).acquire().await.unwrap().resign();
     for reason in ["revoked", "not confirmed by the cluster in time", "closed"] {
         let guard = client.lock(NAME).acquire().await.unwrap();
-        expected.push(format!("lock={NAME:?} fence={} reason={reason:?}", guard.fence().unwrap()));
+        if reason != "closed" {
+            expected.push(format!("lock={NAME:?} fence={} reason={reason:?}", guard.fence().unwrap()));
+        }
         match reason {
             "revoked" => cell.revoke(NAME),
             "closed" => client.clone().close().await,

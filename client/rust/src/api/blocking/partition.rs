@@ -1,14 +1,20 @@
 //! Partitions for blocking work, with one thread each.
 
 use std::fmt::Display;
+use std::sync::Arc;
 use std::thread;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 
 use super::Client;
+use crate::api::backoff::BACKOFF_MIN;
 use crate::api::partition::{FailureLogs, Restarts};
 use crate::api::shutdown::unless;
 use crate::{Assignment, Error, Partition, Shutdown, Worker};
+
+/// How long a worker tries to start a partition's thread. It then leaves the pool, so that others take its share.
+const SPAWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Client {
     /// Returns a builder for joining a pool of workers. See [`crate::Client::partitions`].
@@ -77,17 +83,34 @@ impl Partitions {
         thread::scope(|scope| {
             let _leave = LeaveOnPanic(worker);
             while let Some(guard) = runtime.block_on(next())? {
-                scope.spawn(move || {
+                let guard = Arc::new(guard);
+                let serve = move || {
                     let _leave = LeaveOnPanic(worker);
                     let mut restarts = Restarts::new(&guard, logs);
                     while runtime.block_on(restarts.wait()) {
                         restarts.on_returned(work(guard.partition()));
                     }
-                });
+                };
+                spawn_with_retries(scope, serve).inspect_err(|_| worker.leave())?;
             }
             Ok(())
         })
     }
+}
+
+/// Outlasts a brief shortage of threads.
+fn spawn_with_retries<'scope>(
+    scope: &'scope thread::Scope<'scope, '_>,
+    run: impl FnOnce() + Clone + Send + 'scope,
+) -> Result<(), Error> {
+    let started = Instant::now();
+    while let Err(error) = thread::Builder::new().spawn_scoped(scope, run.clone()) {
+        if started.elapsed() >= SPAWN_TIMEOUT {
+            return Err(Error::Stopped { operation: format!("starting a thread for a partition ({error})") });
+        }
+        thread::sleep(BACKOFF_MIN);
+    }
+    Ok(())
 }
 
 /// Stops the other threads, because their scope reports a panic only when they have all ended.

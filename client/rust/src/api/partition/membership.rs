@@ -27,6 +27,7 @@ use crate::api::session::Session;
 use crate::api::shutdown::{Shutdown, unless};
 use crate::api::watch::Watch;
 use crate::error::{Error, ErrorKind};
+use crate::runtime::log::log;
 
 /// The result of one of the membership's tasks.
 enum Event {
@@ -158,17 +159,14 @@ impl<'a> Membership<'a> {
         match own.state {
             WorkerState::Waiting => {
                 let other_count = workers.iter().map(|worker| worker.count).find(|other| other != count);
-                tracing::warn!(
-                    pool = name,
-                    count,
-                    other_count,
+                log!(
+                    WARN, pool = name.clone(), count = *count, other_count = other_count;
                     "waiting for earlier workers with another count to leave"
                 );
             }
             WorkerState::Duplicate => {
-                tracing::warn!(
-                    pool = name,
-                    id,
+                log!(
+                    WARN, pool = name.clone(), id = id.clone();
                     "waiting for an earlier worker with the same id to leave or expire"
                 );
             }
@@ -281,7 +279,7 @@ impl<'a> Membership<'a> {
             Some(Departure::Lost) if !self.options.client.is_closed() => "membership lost",
             Some(Departure::Lost | Departure::Requested) | None => return,
         };
-        tracing::warn!(pool = self.options.name, "{cause}; stopping all work, then joining again");
+        log!(WARN, pool = self.options.name.clone(); "{cause}; stopping all work, then joining again");
     }
 }
 

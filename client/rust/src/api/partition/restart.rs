@@ -11,6 +11,7 @@ use super::guard::Partition;
 use super::options::Partitions;
 use crate::api::shutdown::unless;
 use crate::runtime::host::Host;
+use crate::runtime::log::log;
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -97,7 +98,7 @@ impl FailureLog {
         }
         *pending = Some(Summary::default());
         drop(pending);
-        tracing::warn!(pool = self.pool, partition, error, "{}", self.message);
+        log!(WARN, pool = self.pool.clone(), partition = partition, error = error; "{}", self.message);
         let log = Arc::downgrade(self);
         let host = Arc::clone(&self.host);
         self.host.runtime().spawn(async move {
@@ -119,7 +120,10 @@ impl FailureLog {
         *pending = Some(Summary::default());
         drop(pending);
         let FailureLog { pool, message, .. } = self;
-        tracing::warn!(pool, partition, error, "{message} (the latest of {failures} since the last report)");
+        log!(
+            WARN, pool = pool.clone(), partition = partition, error = error;
+            "{message} (the latest of {failures} since the last report)"
+        );
         true
     }
 

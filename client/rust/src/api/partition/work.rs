@@ -14,6 +14,7 @@ use crate::api::election::CLEANUP_TIMEOUT;
 use crate::api::shutdown::unless;
 use crate::error::Error;
 use crate::runtime::host::Host;
+use crate::runtime::log::log;
 
 /// Work that was stopped together is reported together.
 const REPORT_DELAY: Duration = Duration::from_millis(100);
@@ -89,7 +90,10 @@ async fn report_stuck(
         let stuck = changes.borrow_and_update().clone();
         let partitions = &stuck - &reports.send_replace(stuck.clone());
         if !partitions.is_empty() {
-            tracing::warn!(pool, ?partitions, "work is still running 2 s after it was asked to stop");
+            log!(
+                WARN, pool = pool.clone(), partitions = tracing::field::debug(partitions);
+                "work is still running 2 s after it was asked to stop"
+            );
         }
         host.sleep(REPORT_INTERVAL).await;
     }
