@@ -40,11 +40,12 @@ struct Settings {
     token: Option<String>,
     token_file: Option<PathBuf>,
     trust_env: bool,
+    directory: Option<PathBuf>,
 }
 
 impl Settings {
     fn into_config(self) -> Result<Config> {
-        let mut credentials = Credentials::with_tls(match self.tls {
+        let mut tls = match self.tls {
             Some(Tls { ca, cert, key, server_name, cluster, node_names }) => {
                 let mut options = TlsOptions::default();
                 options.ca = Some(ca);
@@ -57,11 +58,21 @@ impl Settings {
             }
             None if self.trust_env => TlsOptions::from_env(),
             None => TlsOptions::default(),
-        })?;
+        };
+        let mut token_file = self.token_file;
+        if let Some(directory) = self.directory {
+            let variable =
+                std::env::var_os("LOCKSTEP_TOKEN_FILE").filter(|it| self.trust_env && !it.is_empty());
+            token_file = token_file.or(variable.map(PathBuf::from));
+            for path in [&mut tls.ca, &mut tls.cert, &mut tls.key, &mut token_file].into_iter().flatten() {
+                *path = directory.join(&*path);
+            }
+        }
+        let mut credentials = Credentials::with_tls(tls)?;
         if let Some(token) = self.token {
             credentials.token = Some(token.parse().map_err(|detail| invalid("parsing the token", detail))?);
-        } else if self.trust_env || self.token_file.is_some() {
-            credentials.load_token(self.token_file.as_deref())?;
+        } else if self.trust_env || token_file.is_some() {
+            credentials.load_token(token_file.as_deref())?;
         }
         let mut config = Config::new(self.endpoints);
         config.client_id = self.client_id.unwrap_or(config.client_id);

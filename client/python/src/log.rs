@@ -14,6 +14,8 @@ const LINES_MAX: usize = 1_000;
 static LINES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 pub(crate) fn install() {
+    // A warning must be in the buffer by the time that its call returns.
+    lockstep_client::internal::log::keep_inline();
     // This fails only if the module is initialized twice.
     let _ = tracing::subscriber::set_global_default(Buffer);
 }

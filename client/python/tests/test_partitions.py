@@ -179,6 +179,25 @@ def test_worker_without_threads_leaves(lockstep_client: Client) -> None:
     assert lockstep_client.list_locks(NAME) == []
 
 
+def test_worker_outlasts_a_brief_shortage_of_threads(lockstep_client: Client) -> None:
+    stop = threading.Event()
+    recovery = threading.Timer(2, threading.stack_size, [0])
+
+    def work(partition: Partition) -> None:
+        if recovery.ident:
+            stop.set()
+            return
+        recovery.start()
+        threading.stack_size(1 << 60)
+        lockstep_client.revoke(SLOTS, partition.token, partition.session)
+        partition.wait_stop_requested()
+
+    try:
+        lockstep_client.partitions(NAME, 1).run_until(stop, work)
+    finally:
+        recovery.join()
+
+
 def test_child_of_a_partition_thread_can_use_the_client(spawn: Spawn) -> None:
     worker = spawn("""
         def work(partition):

@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from conftest import NAME, Spawn, example
+from conftest import NAME, Spawn, example, read_until
 from lockstep import Client
 from lockstep.testing import Server
 
@@ -167,3 +167,21 @@ def test_multiprocessing_workers_exclude_each_other_while_the_parent_is_busy(spa
         assert counter.value == 42
     """)
     assert_clean_exit(process)
+
+
+def test_warnings_wait_for_a_full_pipe_instead_of_blocking(spawn: Spawn) -> None:
+    process = spawn("""
+        import fcntl
+        os.write(2, b"\\n" * fcntl.fcntl(2, fcntl.F_GETPIPE_SZ))
+        hold = client.lock(NAME).acquire()
+        client.revoke(NAME, hold.token, hold.session, force=True)
+        hold.wait_lost()
+        print("told")
+        input()
+        client.get(NAME)
+    """)
+    read_until(process.stdout, "told")
+    assert process.stderr
+    process.stderr.read(8192)
+    print(file=process.stdin, flush=True)
+    read_until(process.stderr, "lock lost")

@@ -2,6 +2,8 @@
 
 import socket
 import subprocess
+import sys
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -104,3 +106,22 @@ def test_quota() -> None:
             client.lock("/ls/shop/other").try_acquire()
         with pytest.raises(QuotaExceededError, match="max_locks"):
             client.lock("/ls/shop/other", timeout=0.5).acquire()
+
+
+@pytest.mark.parametrize("source", ["arguments", "variables"])
+def test_forked_child_reads_the_files_of_the_original_directory(
+    cluster: tuple[str, Path], source: str
+) -> None:
+    endpoint, directory = cluster
+    arguments = "tls=lockstep.Tls('certs/ca.crt'), token_file='shop.token'" if source == "arguments" else ""
+    variables = {"LOCKSTEP_TLS_CA": "certs/ca.crt", "LOCKSTEP_TOKEN_FILE": "shop.token"}
+    script = f"""
+        import os, sys, lockstep
+        client = lockstep.Client("{endpoint}", {arguments})
+        os.chdir("other")
+        if child := os.fork():
+            sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+        client.get("{NAME}")
+    """
+    command = [sys.executable, "-c", textwrap.dedent(script)]
+    subprocess.run(command, cwd=directory, env=variables if source == "variables" else {}, check=True)

@@ -27,8 +27,9 @@ from ._errors import (
     UnavailableError,
 )
 from ._listener import Listener, listeners
+from ._log import logger
 from ._scope import Scoped
-from ._wait import WaitTimeoutError, begin_exit, block, checkpoint, logger
+from ._wait import WaitTimeoutError, begin_exit, block, checkpoint
 
 Duration: TypeAlias = float | timedelta
 """Seconds, or a `timedelta`."""
@@ -120,6 +121,8 @@ class Settings:
     token: str | None = field(repr=False)
     token_file: StrPath | None
     trust_env: bool
+    # Where relative paths start, if that may no longer be the working directory.
+    directory: str | None = None
 
 
 @dataclass(frozen=True)
@@ -194,6 +197,9 @@ class BaseClient:
             BaseClient._on_create(self)
         if not self._is_redirected:
             self._current = self._open()
+        # A forked child loads the credentials again. The working directory may have been deleted.
+        with contextlib.suppress(FileNotFoundError):
+            self._settings = replace(self._settings, directory=os.getcwd())
         clients.add(self)
 
     @property

@@ -1,10 +1,10 @@
 """Reports waits, holds, losses and retries to the application's metrics."""
 
-import logging
 import weakref
 
 from . import _native
 from ._errors import LockstepError
+from ._log import logger
 
 
 class Listener:
@@ -38,4 +38,4 @@ def deliver_events() -> None:
                 try:
                     getattr(listeners[client], method)(*arguments)
                 except Exception:
-                    logging.getLogger("lockstep").exception("the listener's %s failed", method)
+                    logger.exception("the listener's %s failed", method)

@@ -10,7 +10,7 @@ import time
 from . import _native
 from ._base import BaseClient, BaseHold, encode
 from ._errors import InvalidRequestError, LockLostError
-from ._wait import logger
+from ._log import logger
 
 _COUNT_MAX = 1_000
 _RESTART_SECONDS_MIN = 0.05

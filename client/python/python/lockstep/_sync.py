@@ -36,6 +36,8 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 _ASYNC_WORK = "an async function would run without the lock; use AsyncClient"
+# How long a worker tries to start the thread of a partition.
+_SPAWN_SECONDS_MAX = 5
 
 
 class Client(BaseClient):
@@ -410,16 +412,23 @@ class _Supervisor:
 
     def _start(self, partition: Partition, dispatcher: ThreadDispatcher) -> None:
         dispatcher.set_when_done(partition._stopping(), partition._must_stop)
-        thread = threading.Thread(
-            target=self._serve, args=(partition, dispatcher), name=str(partition), daemon=True
-        )
-        try:
-            thread.start()
-        except RuntimeError as error:
-            # The process is out of threads. Staying in the pool would strand part of its share.
-            self._error = self._error or error
-            self._worker.leave()
-            partition._hand_over()
+        give_up_at = time.monotonic() + _SPAWN_SECONDS_MAX
+        while not partition.stop_requested:
+            try:
+                threading.Thread(
+                    target=self._serve, args=(partition, dispatcher), name=str(partition), daemon=True
+                ).start()
+                return
+            except RuntimeError as error:
+                if time.monotonic() >= give_up_at:
+                    # Staying in the pool without threads would strand part of this worker's share.
+                    self._error = self._error or error
+                    self._worker.leave()
+                    break
+            # Unlike a sleep, this keeps waking the threads of the other partitions.
+            with contextlib.suppress(WaitTimeoutError):
+                block(partition._stopping(), POLL_SECONDS_MAX)
+        partition._hand_over()
 
     def _serve(self, partition: Partition, dispatcher: ThreadDispatcher) -> None:
         restarts = Restarts(partition, self._worker, self._stop, self._failures)

@@ -10,7 +10,6 @@ import contextlib
 import errno
 import inspect
 import itertools
-import logging
 import math
 import os
 import queue
@@ -22,7 +21,8 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar, cast
 
 from ._listener import deliver_events
-from ._native import Task, Wakeups, take_logs
+from ._log import deliver_logs
+from ._native import Task, Wakeups
 from ._records import build
 
 T = TypeVar("T")
@@ -42,7 +42,6 @@ _STANDBY_SECONDS_MAX = 5
 # The polling interval of a wait that cannot open its socket.
 _NO_SOCKET_SECONDS = 0.005
 
-logger = logging.getLogger("lockstep")
 _exiting_thread: int | None = None
 
 
@@ -53,8 +52,7 @@ class WaitTimeoutError(TimeoutError):
 def checkpoint() -> None:
     """Deliver the client's warnings and events, or stop a daemon thread if the interpreter is exiting."""
     if _exiting_thread is None:
-        for line in take_logs():
-            logger.warning("%s", line)
+        deliver_logs()
         deliver_events()
     elif _exiting_thread != threading.get_ident():
         # The exit ends the thread's locks and calls. Unlike their errors, this prints no traceback.
@@ -292,7 +290,6 @@ def _forget_parent() -> None:
     _attached.clear()
     _pollers.clear()
     _greenlet_dispatchers.clear()
-    take_logs()
 
 
 # By thread or greenlet id. All greenlets would share a `threading.local` that predates gevent's patches.
