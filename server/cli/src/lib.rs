@@ -132,11 +132,10 @@ pub fn block_on(command: impl Future<Output = Result<u8, Error>>) -> u8 {
             return exit::FAILED;
         }
     };
-    match runtime.block_on(command) {
-        Ok(code) => code,
-        Err(error) => {
-            print_stderr(&error.to_string());
-            exit_code(&error)
-        }
-    }
+    let code = runtime.block_on(command).unwrap_or_else(|error| {
+        print_stderr(&error.to_string());
+        exit_code(&error)
+    });
+    output::flush_stderr();
+    code
 }

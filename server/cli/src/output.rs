@@ -1,11 +1,15 @@
 //! Prints results and diagnostics, and makes client-supplied text safe for a terminal.
 
 use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) use lockstep_client::internal::format_label;
+use lockstep_client::internal::log;
 use lockstep_wire::{RequestId, SessionName};
 
 use crate::exit;
+
+static IS_STDERR_DEFERRED: AtomicBool = AtomicBool::new(false);
 
 /// Formats a client id with its principal.
 pub(crate) fn format_client(client_id: &str, principal: &str) -> String {
@@ -19,7 +23,23 @@ pub(crate) fn format_claimant(id: SessionName, acquire_id: RequestId) -> String 
 
 /// Prints a diagnostic. Write errors are ignored so that they cannot interrupt cleanup.
 pub fn print_stderr(text: &str) {
-    let _ = writeln!(std::io::stderr(), "lockstep: {text}");
+    let line = format!("lockstep: {text}\n");
+    let write = move || drop(std::io::stderr().write_all(line.as_bytes()));
+    if IS_STDERR_DEFERRED.load(Ordering::Relaxed) { log::defer(write) } else { write() }
+}
+
+/// Makes another thread write the diagnostics from now on, so that a full pipe delays no signal or release.
+/// The descriptor itself must stay blocking, because a command under a lock shares it.
+#[cfg(target_os = "linux")]
+pub(crate) fn defer_stderr() {
+    IS_STDERR_DEFERRED.store(log::start(), Ordering::Relaxed);
+}
+
+/// Waits briefly for the deferred diagnostics. Call this before the process ends.
+pub(crate) fn flush_stderr() {
+    if IS_STDERR_DEFERRED.load(Ordering::Relaxed) {
+        log::flush();
+    }
 }
 
 /// Escapes control characters in client-supplied text so that it is safe to print to a terminal.

@@ -24,6 +24,8 @@ pub(crate) struct AcquireArgs {
     #[arg(long = "try", conflicts_with = "wait")]
     is_try: bool,
     /// Maximum time to wait before exiting with 75 (default: 24h).
+    ///
+    /// Once the request is queued, an explicit value also outlasts an outage of the cluster.
     #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
     wait: Option<Duration>,
     /// Value to publish with the lock, such as an address (up to 1 KiB).

@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
+use lockstep_client::admin::cluster_at;
 use lockstep_client::clock::Time;
 use lockstep_client::session::{Condition, Hold, Session};
 use lockstep_client::{Client, EndReason, Error, ErrorKind, LossReason, clock};
@@ -22,7 +23,7 @@ use super::acquire::{AcquireArgs, NOTICE_DELAY, report_wait};
 use super::outage;
 use crate::connection::ClusterArgs;
 use crate::exit;
-use crate::output::print_stderr;
+use crate::output::{defer_stderr, print_stderr};
 use crate::process::child::{self, Lease, Task};
 use crate::process::process_tree::proc_matches_pid_namespace;
 use crate::process::reexec::exit_with_sigint;
@@ -34,8 +35,8 @@ const CANCEL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout for best-effort calls on exit: closing the session and checking why a lock was not granted.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Delay before another attempt at an acquire that a quota or a full cell has refused.
-const OVER_QUOTA_DELAY: Duration = Duration::from_secs(1);
+/// Delay before another attempt at an acquire, after an outage or a refusal by a quota or a full cell.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a cell has to show that it is healthy after a missed renewal.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -105,6 +106,7 @@ pub struct ElectArgs {
 }
 
 pub(crate) async fn elect(args: ElectArgs) -> Result<u8, Error> {
+    defer_stderr();
     let election = args.lock.names.join(", ");
     if args.lock.options.shared || args.lock.options.permits.is_some() {
         let operation = format!("electing a leader for {election}");
@@ -170,6 +172,7 @@ impl RunOutcome {
 }
 
 pub(crate) async fn run(args: LockArgs) -> Result<u8, Error> {
+    defer_stderr();
     if args.options.min_hold.is_some() && args.names.len() > 1 {
         let operation = format!("acquiring {}", args.names.join(", "));
         return Err(Error::Invalid { operation, detail: "--min-hold requires a single lock".to_owned() });
@@ -291,10 +294,11 @@ async fn acquire_all(args: &LockArgs, client: &OnceCell<Client>) -> Result<Vec<H
     for name in &args.names {
         client.cell(name).await?;
     }
+    let mut wait = Wait { deadline, has_started: false };
     loop {
         let mut holds = Vec::new();
         for name in BTreeSet::from_iter(&args.names) {
-            match acquire(args, name, client, deadline).await {
+            match acquire(args, name, client, &mut wait).await {
                 Ok(hold) => holds.push(hold),
                 Err(error) => return Err(diagnose(&args.cluster, name, error).await),
             }
@@ -304,18 +308,38 @@ async fn acquire_all(args: &LockArgs, client: &OnceCell<Client>) -> Result<Vec<H
     }
 }
 
-/// Acquires one lock, rejoining the wait queue if the session ends, for example after a suspend longer than
-/// the TTL. A quota is retried until the deadline.
-async fn acquire(
-    args: &LockArgs,
-    name: &str,
-    client: &Client,
+/// The wait for all locks of one run.
+struct Wait {
+    /// The end of an explicit `--wait`.
     deadline: Option<Time>,
-) -> Result<Hold, Error> {
+    /// The cluster has opened a session, and the wait had time left then.
+    has_started: bool,
+}
+
+/// Acquires one lock, rejoining the wait queue if the session ends, for example after a suspend longer than
+/// the TTL. A quota is retried until the deadline. Once an explicit wait has started, so is an outage.
+async fn acquire(args: &LockArgs, name: &str, client: &Client, wait: &mut Wait) -> Result<Hold, Error> {
+    let deadline = wait.deadline;
     let time_left = || deadline.map_or(Duration::MAX, clock::until);
     let mut is_quota_reported = false;
     loop {
-        match acquire_in_session(args, name, client, time_left()).await {
+        let result = match client.open_session(name, args.ttl).await {
+            Ok(session) => {
+                wait.has_started |= !time_left().is_zero();
+                acquire_in_session(args, name, client, session, time_left()).await
+            }
+            Err(error) => Err(error),
+        };
+        match result {
+            Err(Error::Unavailable { last_error, .. } | Error::OutcomeUnknown { last_error, .. })
+                if wait.has_started && deadline.is_some() =>
+            {
+                // No command ran, so an acquire of unknown outcome is only an outage.
+                if time_left().is_zero() || are_credentials_refused(&args.cluster).await {
+                    return Err(Error::Unavailable { operation: format!("acquiring {name}"), last_error });
+                }
+                tokio::time::sleep(RETRY_DELAY.min(time_left())).await;
+            }
             Err(Error::SessionEnded { reason, .. }) => {
                 print_stderr(&format!("session ended ({reason}); waiting for {name} again"));
             }
@@ -323,7 +347,7 @@ async fn acquire(
                 if !std::mem::replace(&mut is_quota_reported, true) {
                     print_stderr(&format!("waiting for {name}; {detail}"));
                 }
-                tokio::time::sleep(OVER_QUOTA_DELAY.min(time_left())).await;
+                tokio::time::sleep(RETRY_DELAY.min(time_left())).await;
             }
             Err(Error::WrongCell { .. }) => {
                 print_stderr(&format!("the namespace of {name} was moved; waiting for it again"))
@@ -336,13 +360,19 @@ async fn acquire(
     }
 }
 
+/// A client that has connected before treats refused credentials as an outage, so this asks as a new one.
+async fn are_credentials_refused(cluster: &ClusterArgs) -> bool {
+    let reply = cluster_at(&cluster.endpoints, PROBE_TIMEOUT, &cluster.credentials).await;
+    matches!(reply, Err(Error::Rejected { status: Status::Unauthenticated, .. }))
+}
+
 async fn acquire_in_session(
     args: &LockArgs,
     name: &str,
     client: &Client,
+    session: Session,
     wait: Duration,
 ) -> Result<Hold, Error> {
-    let session = client.open_session(name, args.ttl).await?;
     let granted = args.options.lock(client, name).wait(wait).acquire_in(&session);
     let guard = tokio::select! {
         guard = granted => guard,

@@ -13,7 +13,7 @@ use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
 use super::process_tree::own_group;
 use crate::exit;
-use crate::output::print_stderr;
+use crate::output::{flush_stderr, print_stderr};
 
 /// Run a command that is killed when its parent dies.
 #[derive(Args, Debug)]
@@ -45,6 +45,7 @@ pub struct RaiseArgs {
 /// Terminates with the default SIGINT action, so that the calling shell also aborts its loop or script.
 /// Returns only on failure.
 pub(crate) fn exit_with_sigint() {
+    flush_stderr();
     // `exec` resets signal handlers.
     let _ = self_command().args(["raise", &Signal::INT.as_raw().to_string()]).exec();
 }

@@ -7,7 +7,8 @@
 //!
 //! Invariant: no process of the command runs past the deadline, and the exit is reported only after all of
 //! them have exited. The exceptions are processes that start their own session or that the supervisor may not
-//! signal. Only fencing protects against those.
+//! signal. Only fencing protects against those. The supervisor writes no output while the command runs, because
+//! a write could block or stop it.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
@@ -36,7 +37,7 @@ use super::process_tree::{
 use super::reexec::self_command;
 use super::signals::ForwardedSignals;
 use crate::exit;
-use crate::output::print_stderr;
+use crate::output::{defer_stderr, print_stderr};
 
 /// Interval between deadline checks. Polling is needed because timers pause during system suspend.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -177,6 +178,7 @@ pub(crate) async fn run(args: SuperviseArgs) -> u8 {
     {
         Ok(()) => 0,
         Err(error) => {
+            defer_stderr();
             print_stderr(&format!("cannot supervise the command: {error}"));
             exit::FAILED
         }
@@ -228,9 +230,8 @@ pub(crate) async fn supervise(
         let others = group.remaining_processes(std::mem::take(&mut has_orphans));
         let is_finished = group.is_finished(&others);
         let wait = if is_finished { Duration::ZERO } else { group.enforce_deadline() };
-        // Print only after signalling, so that output cannot delay enforcement.
-        for message in group.messages.drain(..) {
-            if is_disconnected { print_stderr(&message) } else { report(&reports, &Report::Message(message)) }
+        if !is_disconnected {
+            group.messages.drain(..).for_each(|message| report(&reports, &Report::Message(message)));
         }
         if is_finished {
             break;
@@ -251,6 +252,10 @@ pub(crate) async fn supervise(
             }
             () = tokio::time::sleep(wait) => {}
         }
+    }
+    if is_disconnected {
+        defer_stderr();
+        group.messages.iter().for_each(|message| print_stderr(message));
     }
     let code = group.code();
     let is_stopped = group.is_stopped;
@@ -452,6 +457,10 @@ impl Group {
         }
         let members = self.tree().members(&processes).into_iter().map(|(member, _)| member);
         let mut members: Vec<Process> = members.collect();
+        // A scan that misses this process has failed, for example for lack of file descriptors.
+        if !processes.iter().any(|(process, _)| process.pid == own_pid) {
+            return vec![Process { pid: leader, name: "the group of the command".to_owned() }];
+        }
         if members.is_empty() {
             let new_child = self.tree().new_child(&before);
             members.extend(new_child.map(|pid| Process { pid, name: "a newly started process".to_owned() }));

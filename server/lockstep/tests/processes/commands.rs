@@ -2,6 +2,8 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use std::time::Duration;
 
 use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use crate::cli::{Cli, await_stderr, await_stdout, expect_exit};
 use crate::cluster::{Cluster, free_port};
@@ -380,4 +382,61 @@ fn sigint_and_exit_code_are_propagated() {
     let mut shell = cli.command("sh");
     shell.args(["-c", &format!("trap '' CHLD; exec {PROGRAM} lock {NAME} -- sh -c 'exit 3'")]);
     expect_exit(Process::spawn(shell), 3, "");
+}
+
+/// Runs `lockstep lock` with a stderr on which every write blocks, for as long as the returned socket is open.
+fn spawn_with_blocked_stderr(cli: &Cli, options: &[&str], script: &str) -> (Process, UnixStream) {
+    let (reader, mut writer) = UnixStream::pair().expect("a pair of sockets");
+    writer.set_nonblocking(true).expect("set the mode");
+    while writer.write(&[0; 1024]).is_ok() {}
+    writer.set_nonblocking(false).expect("set the mode");
+    let mut command = cli.command(PROGRAM);
+    command.args(["lock", NAME]).args(options).args(["--", "sh", "-c", script]);
+    (Process::spawn_with_stderr(OwnedFd::from(writer).into(), command), reader)
+}
+
+#[test]
+fn blocked_stderr_does_not_let_the_command_outlive_a_killed_holder() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let options = ["--ttl", &format!("{}s", short_ttl_s(2))];
+    let (holder, _reader) = spawn_with_blocked_stderr(&cli, &options, "trap '' TERM; echo $$; exec sleep 60");
+    let child = printed_number(&holder);
+    holder.signal(Signal::KILL);
+    assert_dead_at_next_grant(&cli, child);
+}
+
+#[test]
+fn blocked_stderr_delays_no_start_release_or_exit() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let first = cli.spawn(&format!("lock {NAME} -- sh -c {AWAIT_GATE}"));
+    cli.await_count(NAME, "holders_total", 1);
+    let (mut second, _reader) = spawn_with_blocked_stderr(&cli, &[], "echo $LOCKSTEP_TOKEN; exec sleep 60");
+    cli.await_count(NAME, "waiters_total", 1);
+    // Long enough for the notice about the wait.
+    std::thread::sleep(Duration::from_secs(1));
+    cli.write("gate", "");
+    expect_exit(first, 0, "");
+    cli.ok(&format!("revoke {NAME} {}", printed_number(&second)));
+    assert_eq!(second.wait(WAIT_TIMEOUT).expect("it exits").code(), Some(LOST));
+    cli.ok(TRY_LOCK);
+}
+
+/// Without descriptors, the supervisor cannot read `/proc`, which must not look as if no process remained.
+#[test]
+fn lock_outlasts_descendants_that_the_supervisor_cannot_see() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let script = format!("(until test -e end; do sleep 0.02; done) & echo $PPID; {AWAIT_GATE}");
+    let holder = cli.spawn(&format!("lock {NAME} -- sh -c {script}"));
+    let supervisor = Pid::from_raw(printed_number(&holder).try_into().expect("a process id"));
+    let none = Rlimit { current: Some(0), ..getrlimit(Resource::Nofile) };
+    let before = prlimit(supervisor, Resource::Nofile, none).expect("lower the limit");
+    cli.write("gate", "");
+    await_stderr(&holder, "holding the lock for");
+    cli.expect(TRY_LOCK, NOT_ACQUIRED, "");
+    prlimit(supervisor, Resource::Nofile, before).expect("restore the limit");
+    cli.write("end", "");
+    expect_exit(holder, 0, "");
 }
