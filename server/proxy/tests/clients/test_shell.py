@@ -1,9 +1,11 @@
 """client/shell/with-lock, the script for CI jobs."""
 
 import contextlib
+import fcntl
 import http.server
 import os
 import pathlib
+import re
 import signal
 import socketserver
 import ssl
@@ -22,7 +24,9 @@ WORK = '(trap "" TERM INT HUP; echo $LOCKSTEP_FENCE; exec sleep 100) & wait'
 
 @pytest.fixture
 def run(deployment, name):
-    def start(work, *options, ttl=5, after_name=(), **variables):
+    def start(work, *options, ttl=5, after_name=(), exports=None, stderr=subprocess.PIPE, **variables):
+        """`work` is a shell script, or a list of arguments. `variables` lack the prefix LOCKSTEP_."""
+        command = ["bash", "-c", work] if isinstance(work, str) else work
         defaults = {
             "PROXY": deployment.balancer,
             # Several tests put a dead address first.
@@ -32,10 +36,10 @@ def run(deployment, name):
         }
         environment = {f"LOCKSTEP_{key}": value for key, value in {**defaults, **variables}.items()}
         process = subprocess.Popen(
-            [SCRIPT, "--ttl", str(ttl), *options, name, *after_name, "bash", "-c", work],
-            env={"PATH": os.environ["PATH"], **environment},
+            [SCRIPT, "--ttl", str(ttl), *options, name, *after_name, *command],
+            env={"PATH": os.environ["PATH"], **environment, **(exports or {})},
             stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
+            stderr=stderr,
             text=True,
             start_new_session=True,
             # A background shell passes on an ignored SIGINT, which no script can handle.
@@ -281,7 +285,7 @@ def test_waiter_survives_a_token_rotation(deployment, run, name, tmp_path):
     with deployment.admin.lock(name):
         process = run("true", TOKEN_FILE=token_file)
         wait_until(lambda: deployment.admin.get(name).waiters)
-        for content, message in [("", "the token is missing"), ((tmp_path / "unknown").read_text(), "not in the policy")]:
+        for content, message in [("", "cannot reload"), ((tmp_path / "unknown").read_text(), "not in the policy")]:
             token_file.write_text(content)
             assert any(message in line for line in process.stderr)
         token_file.write_text(deployment.token)
@@ -312,3 +316,128 @@ def test_jobs_spread_over_their_proxies(deployment, run):
     first = has_tried_dead_proxy()
     assert any(has_tried_dead_proxy() != first for _ in range(30))
     finish(run("true", KEEP_PROXY_ORDER="yes"), 2, "true or false")
+
+
+def test_truncated_token_costs_no_lock(deployment, run, tmp_path):
+    token_file = tmp_path / "token"
+    token_file.write_text(deployment.token)
+    process = run("echo $LOCKSTEP_FENCE; sleep 7", TOKEN_FILE=token_file)
+    read_fence(process)
+    token_file.write_text(deployment.token[:34])
+    assert process.communicate(timeout=30)[1].count("cannot reload the token file") == 1
+    assert process.returncode == 0
+
+
+@pytest.fixture
+def full_pipe():
+    """A descriptor on which every write blocks."""
+    reader, writer = os.pipe()
+    os.write(writer, bytes(fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ)))
+    yield writer
+    os.close(reader)
+    os.close(writer)
+
+
+def test_blocked_stderr_delays_no_renewal_or_release(deployment, run, name, full_pipe):
+    proxies = f"{deployment.proxies[1]},{deployment.proxies[2]}"
+    process = run("echo $LOCKSTEP_FENCE; sleep 8; exit 3", ttl=7, stderr=full_pipe, PROXY=proxies)
+    assert process.stdout.readline()
+    with paused(deployment.processes["proxy1"]):
+        assert process.wait(20) == 3
+    assert deployment.admin.get(name).holders == []
+
+
+def test_blocked_stderr_delays_no_report_of_a_loss(deployment, run, name, full_pipe):
+    process = run(WORK, stderr=full_pipe)
+    assert process.stdout.readline()
+    (holder,) = deployment.admin.get(name).holders
+    deployment.admin.revoke(name, holder.token, holder.session, force=True)
+    assert process.wait(10) == 76
+
+
+@contextlib.contextmanager
+def without_new_processes(process):
+    """Makes every fork in the session of a process fail for a block. Needs root."""
+    root = pathlib.Path("/sys/fs/cgroup/pids" if os.path.isdir("/sys/fs/cgroup/pids") else "/sys/fs/cgroup")
+    group = root / f"lockstep-test-{process.pid}"
+
+    def move(pids, target):
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                if os.getsid(int(pid)) == process.pid:
+                    (target / "cgroup.procs").write_text(pid)
+
+    group.mkdir()
+    try:
+        (group / "pids.max").write_text("0")
+        move(filter(str.isdigit, os.listdir("/proc")), group)
+        yield
+    finally:
+        move((group / "cgroup.procs").read_text().split(), root)
+        group.rmdir()
+
+
+def test_brief_shortage_of_processes_costs_no_lock(run):
+    process = run("echo $LOCKSTEP_FENCE; exec sleep 12", ttl=10)
+    read_fence(process)
+    time.sleep(2.5)
+    with without_new_processes(process):
+        time.sleep(2)
+    finish(process, 0)
+
+
+def test_work_stops_in_time_during_a_shortage_of_processes(deployment, run, name):
+    process = run("echo $LOCKSTEP_FENCE; trap '' TERM; exec sleep 100")
+    read_fence(process)
+    time.sleep(0.5)
+    with without_new_processes(process), deployment.admin.lock(name, timeout=30):
+        assert_work_has_ended(process)
+    finish(process, 76)
+
+
+def test_path_with_an_equals_sign_is_run(run, tmp_path):
+    job = tmp_path / "date=2027-01-01"
+    job.write_text("#!/bin/sh\necho done\nexit 3\n")
+    job.chmod(0o755)
+    assert finish(run([job]), 3) == "done\n"
+    for command, code in [(tmp_path / "a=b", 127), (tmp_path, 126), ("--missing", 127), ("exit", 127)]:
+        assert run([command], after_name=["--"]).wait(30) == code
+
+
+# These include the names of all of the script's variables, except for the two that have its own prefix.
+SCRIPT_WORDS = sorted(set(re.findall(r"\b(?!with_lock_)([a-z_]+|USAGE|BUSY|LOST|WATCHDOG)\b", SCRIPT.read_text())))
+SHELL_OPTIONS = "allexport:errexit:errtrace:functrace:keyword:monitor:noclobber:noglob:nounset:pipefail"
+
+
+@pytest.mark.parametrize(
+    "exports",
+    [
+        dict.fromkeys(SCRIPT_WORDS, "it's\n$x") | {"https_proxy": "", "all_proxy": ""},
+        {"BASH_FUNC_log%%": "() {  echo mine\n}", "not.a.name": "1", "TMOUT": "1"},
+        {"SHELLOPTS": f"braceexpand:hashall:interactive-comments:{SHELL_OPTIONS}"},
+        {"SHELLOPTS": "braceexpand:hashall:interactive-comments:verbose:xtrace"},
+        {"BASHOPTS": "expand_aliases:extglob:failglob:inherit_errexit:lastpipe:nocasematch:nullglob:xpg_echo"},
+        {"POSIXLY_CORRECT": "1"},
+    ],
+    ids=["variables", "functions", "options", "tracing", "bash options", "posix"],
+)
+def test_command_gets_the_environment_of_the_caller(deployment, run, name, exports):
+    def environment(output):
+        variables = dict(entry.split("=", 1) for entry in output.split("\0")[:-1])
+        return {key: value for key, value in variables.items() if not re.match("LOCKSTEP_|_$|SHLVL$", key)}
+
+    # Any shell script changes a few variables.
+    plain = {"PATH": os.environ["PATH"], **exports}
+    expected = subprocess.run(["bash", "-c", "exec env -0"], env=plain, capture_output=True, text=True).stdout
+    with deployment.admin.lock(name):
+        process = run(["env", "-0"], exports=exports, PROXY=f"127.0.0.1:1,{deployment.balancer}")
+        wait_until(lambda: deployment.admin.get(name).waiters)
+        time.sleep(1.5)
+    output, errors = process.communicate(timeout=30)
+    assert process.returncode == 0 and deployment.token not in errors, errors
+    assert environment(output) == environment(expected)
+    assert deployment.admin.get(name).holders == []
+
+
+def test_command_inherits_only_the_standard_descriptors(run):
+    assert finish(run("ls /proc/$$/fd; true"), 0).split() == ["0", "1", "2"]
