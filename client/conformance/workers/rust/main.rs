@@ -128,7 +128,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             ["churn", id, name, count] => {
                 for _ in 0..count.parse()? {
                     let other = Client::connect_lazy(Config::from_env()?)?;
-                    closed_guards.push(other.lock(name).await?);
+                    closed_guards.push(other.lock(name).acquire().await?);
                     other.close().await;
                 }
                 println!("churned {id}");

@@ -1,0 +1,63 @@
+"""`lockstep lock` and `lockstep elect` through long outages, and on a troubled host."""
+
+import contextlib
+import time
+
+import pytest
+
+from application import TTL
+from cluster import NODES, wait_until
+from test_host import IDLE_SECONDS, without_descriptors, without_threads
+
+# After the TTL, a grace period of 45 s and one call timeout, a session can no longer be waited in.
+LONG_OUTAGE = 70
+UNAVAILABLE = 69
+
+
+@pytest.mark.parametrize("command", ["lock", "elect"])
+def test_explicit_wait_outlasts_an_outage(cluster, name, command):
+    unblock = cluster.block(name)
+    with cluster.running(f"{command} {name} --wait 10m", "sh -c 'exit 3'") as waiter:
+        cluster.await_waiter(name)
+        with cluster.killed(*NODES):
+            # The operator's commands have a call timeout of 30 s.
+            time.sleep(LONG_OUTAGE + 20)
+            assert waiter.poll() is None
+        unblock()
+        assert waiter.wait(30) == 3
+
+
+@pytest.mark.parametrize("seconds", [8, LONG_OUTAGE])
+def test_wait_that_ends_in_an_outage_reports_it(cluster, name, seconds):
+    cluster.block(name)
+    started = time.monotonic()
+    with cluster.running(f"lock {name} --wait {seconds}s", "true") as waiter:
+        cluster.await_waiter(name)
+        with cluster.killed(*NODES):
+            assert waiter.wait(seconds + 60) == UNAVAILABLE
+            assert time.monotonic() - started >= seconds
+
+
+def test_explicit_wait_does_not_outlast_refused_credentials(cluster, name):
+    deny_list = cluster.directory / "denied"
+    cluster.block(name)
+    with cluster.running(f"lock {name} --wait 10m", "true") as waiter:
+        cluster.await_waiter(name)
+        deny_list.write_text(cluster.run("cert show --fingerprint certs/ops.crt"))
+        try:
+            assert waiter.wait(LONG_OUTAGE + 50) == UNAVAILABLE
+        finally:
+            deny_list.write_text("")
+
+
+@pytest.mark.parametrize("shortage", [without_threads, without_descriptors])
+def test_command_survives_a_brief_shortage(cluster, name, shortage):
+    with cluster.running(f"lock {name}", f"sleep {IDLE_SECONDS + 2 * TTL}") as holder:
+        wait_until(lambda: cluster.holders(name), "the lock is not held")
+        time.sleep(IDLE_SECONDS)
+        (node,) = cluster.connected_nodes(holder)
+        with contextlib.ExitStack() as stack:
+            with shortage(holder):
+                stack.enter_context(cluster.killed(node))
+                time.sleep(2)
+            assert holder.wait(3 * TTL) == 0
