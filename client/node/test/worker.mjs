@@ -26,7 +26,10 @@ const listener = {
   onLoss: () => totals.losses++,
   onRetry: () => totals.retries++,
 };
-const client = new Client({ listener, ttlMs: Number(process.env.LOCKSTEP_TTL_MS ?? 10_000) });
+const settings = { listener, ttlMs: Number(process.env.LOCKSTEP_TTL_MS ?? 10_000) };
+const client = new Client(settings);
+/** Keeps the locks of closed clients reachable. */
+const churned = [];
 /** By ID: `{ controller, settled, lock, fences }`, or for `run` `{ lock, fences, finish }`. */
 const claims = new Map();
 /** By ID: `{ shutdown, unblock, runs }`. `runs` has the latest `{ partition, fail, exit }` by index. */
@@ -148,6 +151,18 @@ const commands = {
     if (!isAcquired) throw new Error(`${name} is busy`);
     await collectGarbage();
     emit("discarded", id);
+  },
+  chdir(id, path) {
+    process.chdir(path);
+    emit("changed", id);
+  },
+  async churn(id, name, count) {
+    for (let i = 0; i < Number(count); i++) {
+      const other = new Client(settings);
+      churned.push(await other.acquire(name));
+      await other.close();
+    }
+    emit("churned", id);
   },
   leading: (id) => emit("leading", id, client.isLeader(elections.get(id)) ? "yes" : "no"),
   campaign(id, name, value) {

@@ -34,6 +34,8 @@ type task struct {
 	fence   func() (uint64, error)
 	release func(context.Context) error
 	member  member
+	// churned keeps the locks of closed clients reachable.
+	churned []*lockstep.Lock
 }
 
 // totals has the listener's counts, and its times in nanoseconds.
@@ -56,12 +58,16 @@ var listener = lockstep.Listener{
 	OnRetry: func(string, error) { totals.retries.Add(1) },
 }
 
-func main() {
+func newClient() (*lockstep.Client, error) {
 	config := lockstep.Config{Listener: listener}
 	if ttl := os.Getenv("LOCKSTEP_TTL_MS"); ttl != "" {
 		config.TTL = millis(ttl)
 	}
-	client, err := lockstep.New(config)
+	return lockstep.New(config)
+}
+
+func main() {
+	client, err := newClient()
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -109,6 +115,10 @@ func (t *task) run(command string, arguments []string) {
 		t.acquire(arguments[0], "exclusive", "forever", lockstep.Value(arguments[1]))
 	case "discard":
 		t.discard(arguments[0])
+	case "chdir":
+		t.report("changed", os.Chdir(arguments[0]))
+	case "churn":
+		t.report("churned", t.churn(arguments[0], number(arguments[1])))
 	case "cancel":
 		if t.release != nil {
 			t.release(context.Background())
@@ -203,6 +213,21 @@ func (t *task) discard(name string) {
 	_, err := t.client.Acquire(t.ctx, name, lockstep.Try())
 	runtime.GC()
 	t.report("discarded", err)
+}
+
+func (t *task) churn(name string, count int) error {
+	for range count {
+		client, err := newClient()
+		if err != nil {
+			return err
+		}
+		lock, err := client.Acquire(t.ctx, name)
+		t.churned = append(t.churned, lock)
+		if err := errors.Join(err, client.Close()); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (t *task) acquireLease(name, kind string, ttl time.Duration, options []lockstep.Option) (*lockstep.Lease, error) {
