@@ -120,8 +120,7 @@ public final class Worker {
     }
 
     public static void main(String[] args) throws IOException {
-        Duration ttl = millis(System.getenv().getOrDefault("LOCKSTEP_TTL_MS", "10000"));
-        try (var client = LockstepClient.builder().ttl(ttl).listener(TOTALS).build()) {
+        try (var client = settings().listener(TOTALS).build()) {
             Runtime.getRuntime().addShutdownHook(new Thread(client::close));
             var worker = new Worker(client);
             worker.emit("ready");
@@ -132,6 +131,10 @@ public final class Worker {
             worker.isExiting = true;
             worker.pools.values().forEach(pool -> pool.unblocked.complete(null));
         }
+    }
+
+    private static LockstepClient.Builder settings() {
+        return LockstepClient.builder().ttl(millis(System.getenv().getOrDefault("LOCKSTEP_TTL_MS", "10000")));
     }
 
     private void execute(String[] words) {
@@ -156,6 +159,7 @@ public final class Worker {
                 System.gc();
                 emit("discarded " + id);
             });
+            case "churn" -> spawn(id, () -> churn(id, words[2], Integer.parseInt(words[3])));
             case "cancel" -> spawn(id, () -> cancel(id));
             case "fence" -> emit("fence " + id + " " + (grants.containsKey(id) ? fence(grants.get(id).fence()) : "none"));
             case "renew" -> spawn(id, () -> {
@@ -284,6 +288,15 @@ public final class Worker {
         }));
         emit("acquired " + id + " " + join(names.stream().map(set::fenceOf)));
         set.lost().thenAccept(loss -> emit("lost " + id + " " + loss.getMessage()));
+    }
+
+    private void churn(String id, String name, int count) throws InterruptedException {
+        for (int cycle = 0; cycle < count; cycle++) {
+            try (var other = settings().build()) {
+                holds.put(id + " " + cycle, other.lock(name).acquire());
+            }
+        }
+        emit("churned " + id);
     }
 
     private void follow(String id, Watch watch) throws InterruptedException {
