@@ -11,21 +11,20 @@ import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 
-/** The library's daemon threads, which end when idle. The common pool is avoided, as the application can fill it. */
+/**
+ * The library's daemon threads, which inherit no thread-local values. They end when idle, except for two that run while
+ * a client is open. The common pool is avoided, as the application can fill it.
+ */
 final class Background {
     /** Short, because a burst of losses can start a thread for each. */
     private static final long IDLE_MS = 500;
 
     static final System.Logger LOG = System.getLogger("lockstep");
-    static final Executor POOL = new ThreadPoolExecutor(
-        0, Integer.MAX_VALUE, IDLE_MS, TimeUnit.MILLISECONDS, new SynchronousQueue<>(), Background::daemon);
-    private static final ScheduledThreadPoolExecutor TIMER = new ScheduledThreadPoolExecutor(1, Background::daemon);
-
-    static {
-        TIMER.setRemoveOnCancelPolicy(true);
-        TIMER.setKeepAliveTime(IDLE_MS, TimeUnit.MILLISECONDS);
-        TIMER.allowCoreThreadTimeOut(true);
-    }
+    static final RetryingExecutor POOL = new RetryingExecutor(new ThreadPoolExecutor(
+        0, Integer.MAX_VALUE, IDLE_MS, TimeUnit.MILLISECONDS, new SynchronousQueue<>(), Background::daemon));
+    private static final ScheduledThreadPoolExecutor TIMER = singleThread();
+    /** Reports losses while no thread can start. The timer cannot do that, because the application's actions may block. */
+    private static final ScheduledThreadPoolExecutor RESERVE = singleThread();
 
     /** An action that an interrupt ends. */
     interface Blocking<T> {
@@ -39,7 +38,32 @@ final class Background {
         var pool = new ThreadPoolExecutor(
             threadsMax, threadsMax, IDLE_MS, TimeUnit.MILLISECONDS, new LinkedBlockingQueue<>(), Background::daemon);
         pool.allowCoreThreadTimeOut(true);
-        return pool;
+        return new RetryingExecutor(pool);
+    }
+
+    /** Starts the threads that must exist before a shortage begins. Returns the action that lets them end. */
+    static Runnable retainThreads() {
+        TIMER.prestartCoreThread();
+        RESERVE.prestartCoreThread();
+        // An executor keeps its last thread while it has a pending task.
+        Future<?> timer = TIMER.schedule(() -> {}, Deadline.FOREVER.toDays(), TimeUnit.DAYS);
+        Future<?> reserve = RESERVE.schedule(() -> {}, Deadline.FOREVER.toDays(), TimeUnit.DAYS);
+        return () -> {
+            timer.cancel(false);
+            reserve.cancel(false);
+        };
+    }
+
+    /** Runs a task even if no thread can start. It then runs twice, because an earlier task may block the reserve. */
+    static void executeUrgently(Runnable task) {
+        if (POOL.startOrPostpone(task)) {
+            return;
+        }
+        try {
+            RESERVE.execute(task);
+        } catch (OutOfMemoryError noReserve) {
+            // Every client is closed. The postponed task remains.
+        }
     }
 
     /** Schedules a task, which must not block. */
@@ -79,6 +103,14 @@ final class Background {
                 Thread.currentThread().interrupt();
             }
         }
+    }
+
+    private static ScheduledThreadPoolExecutor singleThread() {
+        var executor = new ScheduledThreadPoolExecutor(1, Background::daemon);
+        executor.setRemoveOnCancelPolicy(true);
+        executor.setKeepAliveTime(IDLE_MS, TimeUnit.MILLISECONDS);
+        executor.allowCoreThreadTimeOut(true);
+        return executor;
     }
 
     private static Thread daemon(Runnable task) {

@@ -104,7 +104,8 @@ public sealed class Hold implements AutoCloseable permits Lease {
     }
 
     /**
-     * Returns the notification of a loss. Its actions may block without delaying the client.
+     * Returns the notification of a loss. Its actions may block without delaying the client. While the process cannot
+     * start threads, all holds share one thread for their actions.
      *
      * @return a stage that completes normally, with the cause. It never completes if the lock is released first
      */

@@ -242,7 +242,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
             recordLoss(cause);
             timer.cancel(false);
             interruptWorker();
-            Background.POOL.execute(() -> {
+            Background.executeUrgently(() -> {
                 reportEnd();
                 lost.complete(endedError());
             });

@@ -44,6 +44,7 @@ public final class LockstepClient implements AutoCloseable {
     final Events events;
     final GraceCheck graceCheck;
     final OwnHolds ownHolds = new OwnHolds();
+    private final Runnable releaseThreads = Background.retainThreads();
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
@@ -324,6 +325,7 @@ public final class LockstepClient implements AutoCloseable {
         });
         open.forEach(session -> session.end("its client was closed"));
         transport.close();
+        releaseThreads.run();
     }
 
     boolean isClosed() {
@@ -387,8 +389,8 @@ public final class LockstepClient implements AutoCloseable {
     Election start(Election election) {
         mutex.run(() -> {
             checkOpen();
-            elections.add(election);
             election.start();
+            elections.add(election);
         });
         return election;
     }

@@ -12,6 +12,7 @@ import java.util.Set;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.TimeUnit;
 
 /**
  * A worker's time in its pool, from joining until it has no claim left, with one watch and one private session.
@@ -32,6 +33,7 @@ final class Membership {
     private final MemberValue value;
     private final BlockingQueue<Runnable> events = new LinkedBlockingQueue<>();
     private final Outage acquireOutage;
+    private final Outage threadOutage;
 
     // In both queues, the newest is last.
     private final Deque<Claim> waiting = new ArrayDeque<>();
@@ -44,6 +46,7 @@ final class Membership {
     private boolean wasInView;
     private boolean isLeaving;
     private boolean wasStalled;
+    private boolean lacksThreads;
     private Throwable permanentFailure;
 
     Membership(PartitionRequest request, PartitionRuns runs) {
@@ -52,14 +55,15 @@ final class Membership {
         this.runs = runs;
         this.value = new MemberValue(request, runs);
         this.acquireOutage = new Outage(client.ttl, () -> events.add(() -> onStall("acquire partitions")));
+        this.threadOutage = new Outage(client.ttl, () -> events.add(() -> onStall("start a thread")));
     }
 
     /** Returns once the worker has left, which an interrupt asks for. Throws if it must not join again. */
     void run() throws ExecutionException {
-        tasks.add(spawn(this::watch));
+        events.add(() -> tasks.add(spawn(this::watch)));
         while (!isLeaving || claimCount() > 0) {
             try {
-                events.take().run();
+                runNextEvent();
                 rebalance();
             } catch (InterruptedException closed) {
                 events.add(this::leave);
@@ -83,6 +87,15 @@ final class Membership {
     /** Whether the worker left because it could not take its share. */
     boolean wasStalled() {
         return wasStalled;
+    }
+
+    /** While claims lack threads, this also returns without an event, so that they are tried again. */
+    private void runNextEvent() throws InterruptedException {
+        Runnable event =
+            lacksThreads ? events.poll(RetryingExecutor.INTERVAL.toNanos(), TimeUnit.NANOSECONDS) : events.take();
+        if (event != null) {
+            event.run();
+        }
     }
 
     private void watch() throws InterruptedException {
@@ -144,10 +157,17 @@ final class Membership {
         if (waiting.isEmpty()) {
             acquireOutage.end();
         }
-        while (claimCount() < quota && waiting.size() < WAITS_MAX) {
-            var claim = new Claim();
-            claim.thread = spawn(claim);
-            waiting.add(claim);
+        try {
+            while (claimCount() < quota && waiting.size() < WAITS_MAX) {
+                var claim = new Claim();
+                claim.thread = spawn(claim);
+                waiting.add(claim);
+            }
+            lacksThreads = false;
+            threadOutage.end();
+        } catch (UnavailableException noThread) {
+            lacksThreads = true;
+            threadOutage.onFailure();
         }
     }
 
@@ -225,23 +245,30 @@ final class Membership {
         Background.LOG.log(Level.WARNING, "the worker for " + request.name + " " + message);
     }
 
+    /** Throws {@link UnavailableException} if the process cannot start a thread. */
     private Thread spawn(Task task) {
-        var thread = new Thread(() -> {
-            try {
-                task.run();
-            } catch (InterruptedException stopped) {
-                // The task is no longer needed.
-            } catch (RuntimeException | Error failure) {
-                events.add(() -> onFailure(failure));
-            } finally {
-                // This follows the failure, so that a rejected claim is not replaced.
-                if (task instanceof Claim claim) {
-                    events.add(() -> onEnd(claim));
-                }
+        try {
+            var thread = new Thread(() -> runTask(task), "lockstep " + request.name);
+            thread.start();
+            return thread;
+        } catch (OutOfMemoryError noThread) {
+            throw new UnavailableException("cannot start a thread: " + noThread.getMessage(), noThread);
+        }
+    }
+
+    private void runTask(Task task) {
+        try {
+            task.run();
+        } catch (InterruptedException stopped) {
+            // The task is no longer needed.
+        } catch (RuntimeException | Error failure) {
+            events.add(() -> onFailure(failure));
+        } finally {
+            // This follows the failure, so that a rejected claim is not replaced.
+            if (task instanceof Claim claim) {
+                events.add(() -> onEnd(claim));
             }
-        }, "lockstep " + request.name);
-        thread.start();
-        return thread;
+        }
     }
 
     /** Waits for a slot, runs its work, and releases it, all on one thread. */

@@ -3,6 +3,7 @@ package lockstep;
 import static java.time.Duration.ofSeconds;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNotNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -16,6 +17,7 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import lockstep.testing.TestServer;
@@ -217,6 +219,41 @@ class PartitionsTest {
             assertTrue(started.take().fence() > fence);
             assertFalse(first.hold().isHeld());
             assertTrue(other.isHeld());
+        }
+    }
+
+    @Test
+    void workerOutlastsAShortageOfThreads() throws Exception {
+        var isShort = new AtomicBoolean();
+        // The worker's threads inherit this value, so their creation fails like a start during a shortage.
+        var shortage = new InheritableThreadLocal<Boolean>() {
+            @Override
+            protected Boolean childValue(Boolean isInWorker) {
+                if (isInWorker && isShort.get()) {
+                    throw new OutOfMemoryError("expected by the test");
+                }
+                return true;
+            }
+        };
+        try (var rival = server.clientBuilder().build()) {
+            PartitionWorker leaving = rival.partitions(name, 2).run(this::idle);
+            started.take();
+            started.take();
+            isShort.set(true);
+            shortage.set(false);
+            client.partitions(name, 2).run(this::idle);
+            shortage.remove();
+            Thread.sleep(500);
+            isShort.set(false);
+            Partition first = started.poll(10, TimeUnit.SECONDS);
+            assertNotNull(first, "the worker has not joined");
+
+            isShort.set(true);
+            leaving.close();
+            Thread.sleep(1_000);
+            isShort.set(false);
+            assertNotNull(started.poll(10, TimeUnit.SECONDS), "the worker has not taken the other partition");
+            assertTrue(first.hold().isHeld());
         }
     }
 
