@@ -19,7 +19,6 @@ final class Background {
     /** Short, because a burst of losses can start a thread for each. */
     private static final long IDLE_MS = 500;
 
-    static final System.Logger LOG = System.getLogger("lockstep");
     static final RetryingExecutor POOL = new RetryingExecutor(new ThreadPoolExecutor(
         0, Integer.MAX_VALUE, IDLE_MS, TimeUnit.MILLISECONDS, new SynchronousQueue<>(), Background::daemon));
     private static final ScheduledThreadPoolExecutor TIMER = singleThread();

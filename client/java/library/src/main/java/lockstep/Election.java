@@ -90,7 +90,8 @@ public final class Election implements AutoCloseable {
         if (Thread.currentThread() != thread) {
             Stopping.await(ended, this::abandonExiting);
             if (!ended.isDone()) {
-                Background.LOG.log(Level.WARNING, "the leader of " + request.name() + " has not stopped its work");
+                Log.add(Level.WARNING, "the leader of " + request.name() + " has not stopped its work");
+                Log.flush();
             }
         }
     }
@@ -130,7 +131,8 @@ public final class Election implements AutoCloseable {
             }
         } catch (Exception | Error failure) {
             if (!(isClosed.get() && failure instanceof InterruptedException)) {
-                Background.LOG.log(Level.ERROR, "the election for " + request.name() + " failed", failure);
+                Log.add(Level.ERROR, "the election for " + request.name() + " failed", failure);
+                Log.flush();
                 ended.completeExceptionally(failure);
             }
         } finally {
@@ -141,6 +143,7 @@ public final class Election implements AutoCloseable {
     private void finish() {
         // A standby's cancel is still in transit, and the process may exit as soon as close() returns.
         client.transport.cleanups.await(Deadline.after(Cleanups.TIMEOUT));
+        Log.flush();
         client.onElectionEnd(this);
         ended.complete(null);
     }
@@ -162,7 +165,7 @@ public final class Election implements AutoCloseable {
                 throw failure;
             }
             if (!Stopping.isExpected(failure)) {
-                Background.LOG.log(Level.WARNING, "the leader of " + request.name() + " failed while stopping", failure);
+                Log.add(Level.WARNING, "the leader of " + request.name() + " failed while stopping", failure);
             }
         } finally {
             term = null;

@@ -20,7 +20,7 @@ final class FailureLog {
     void log(String message, Throwable cause) {
         mutex.run(() -> {
             if (timer == null) {
-                Background.LOG.log(Level.WARNING, message, cause);
+                Log.add(Level.WARNING, message, cause);
                 startPeriod();
             } else {
                 unreported++;
@@ -39,14 +39,14 @@ final class FailureLog {
     }
 
     private void startPeriod() {
-        timer = Background.at(Deadline.after(PERIOD), () -> Background.POOL.execute(() -> mutex.run(this::endPeriod)));
+        timer = Background.at(Deadline.after(PERIOD), () -> mutex.run(this::endPeriod));
     }
 
     private void endPeriod() {
         stopTimer();
         if (unreported > 0) {
             String count = unreported == 1 ? "1 more failure" : unreported + " more failures";
-            Background.LOG.log(Level.WARNING, count + "; the latest: " + latestMessage, latestCause);
+            Log.add(Level.WARNING, count + "; the latest: " + latestMessage, latestCause);
             unreported = 0;
             startPeriod();
         }

@@ -40,11 +40,11 @@ final class GraceCheck {
             Reply lock = new Call(transport, Method.GET_LOCK, Deadline.after(READ_TIMEOUT), () -> false)
                 .with("name", name).send();
             if (lock.flag("in_grace_period")) {
-                Background.LOG.log(Level.WARNING,
+                Log.add(Level.WARNING,
                     name + " " + describe(lock) + "; no client gets a lock in its namespace until that ends");
             }
         } catch (LockstepException | InterruptedException error) {
-            Background.LOG.log(Level.DEBUG, "cannot read " + name + ": " + error.getMessage());
+            Log.add(Level.DEBUG, "cannot read " + name + ": " + error.getMessage());
         }
     }
 }

@@ -317,7 +317,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
             confirm();
         } catch (LockstepException | IllegalStateException | InterruptedException error) {
             // The hold stays in doubt, so the next check asks again.
-            Background.LOG.log(Level.DEBUG, "cannot confirm " + name + ": " + error.getMessage());
+            Log.add(Level.DEBUG, "cannot confirm " + name + ": " + error.getMessage());
         } finally {
             isConfirming.set(false);
         }

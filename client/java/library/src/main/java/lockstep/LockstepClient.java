@@ -325,6 +325,7 @@ public final class LockstepClient implements AutoCloseable {
         });
         open.forEach(session -> session.end("its client was closed"));
         transport.close();
+        Log.flush();
         releaseThreads.run();
     }
 
@@ -587,6 +588,7 @@ public final class LockstepClient implements AutoCloseable {
          *     in plaintext to another host
          */
         public LockstepClient build() {
+            Log.prepare();
             Supplier<SSLSocketFactory> tls = tls();
             List<String> ordered = new ArrayList<>(proxies);
             if (!keepsProxyOrder) {

@@ -242,7 +242,7 @@ final class Membership {
     }
 
     private void warn(String message) {
-        Background.LOG.log(Level.WARNING, "the worker for " + request.name + " " + message);
+        Log.add(Level.WARNING, "the worker for " + request.name + " " + message);
     }
 
     /** Throws {@link UnavailableException} if the process cannot start a thread. */

@@ -52,7 +52,7 @@ final class OwnHolds {
         if (request.isBlockedBy(old.size()) && old.get(0).markBlocking()) {
             String message = "an acquire has waited " + LONG_WAIT.toSeconds() + " s for " + request.name()
                 + ", and this client holds it; locks are not reentrant, so check for a nested acquire or a missing close()";
-            Background.POOL.execute(() -> Background.LOG.log(Level.WARNING, message));
+            Log.add(Level.WARNING, message);
         }
     }
 }

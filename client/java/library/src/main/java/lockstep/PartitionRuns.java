@@ -60,7 +60,7 @@ final class PartitionRuns {
     void onInterrupt(Hold hold) {
         Run run = runs.get(hold.slot());
         if (run != null && run.hold == hold) {
-            var timer = Background.at(Deadline.after(STUCK_AFTER), () -> Background.POOL.execute(() -> onStuck(run)));
+            var timer = Background.at(Deadline.after(STUCK_AFTER), () -> onStuck(run));
             run.ended.thenRun(() -> timer.cancel(false));
         }
     }

@@ -97,12 +97,13 @@ public final class PartitionWorker implements AutoCloseable {
     }
 
     private void onFailure(Throwable failure) {
-        Background.LOG.log(Level.ERROR, "the worker for " + request.name + " failed", failure);
+        Log.add(Level.ERROR, "the worker for " + request.name + " failed", failure);
         permanentFailure = failure;
     }
 
     private void finish() {
         runs.finish();
+        Log.flush();
         request.client.onWorkerEnd(this);
         if (permanentFailure == null) {
             ended.complete(null);

@@ -294,15 +294,11 @@ final class Session implements Runnable {
                 hold.release(Deadline.now());
             }
         }
-        List<SessionHold> discarded = current.stream().filter(SessionHold::pollDiscarded).toList();
-        if (!discarded.isEmpty()) {
-            // A slow logger must not delay the next keep-alive.
-            Background.POOL.execute(() -> discarded.forEach(Session::warnOfDiscard));
-        }
+        current.stream().filter(SessionHold::pollDiscarded).forEach(Session::warnOfDiscard);
     }
 
     private static void warnOfDiscard(SessionHold hold) {
-        Background.LOG.log(Level.WARNING, hold.name() + " was never released, and its Hold was garbage collected; "
+        Log.add(Level.WARNING, hold.name() + " was never released, and its Hold was garbage collected; "
             + "it stays locked until the client is closed. Close every Hold, for example with try-with-resources");
     }
 

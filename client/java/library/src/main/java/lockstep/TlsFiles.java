@@ -57,7 +57,7 @@ final class TlsFiles implements Supplier<SSLSocketFactory> {
             apply(contents.get());
             return true;
         } catch (IllegalArgumentException error) {
-            Background.LOG.log(isBroken ? Level.DEBUG : Level.WARNING,
+            Log.add(isBroken ? Level.DEBUG : Level.WARNING,
                 "cannot reload the TLS files; using the previous ones: " + error.getMessage());
             return false;
         }

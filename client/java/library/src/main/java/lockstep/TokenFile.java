@@ -27,7 +27,7 @@ final class TokenFile implements Supplier<String> {
         try {
             token = read();
         } catch (IllegalArgumentException error) {
-            Background.LOG.log(Level.DEBUG, "keeping the previous token: " + error.getMessage());
+            Log.add(Level.DEBUG, "keeping the previous token: " + error.getMessage());
         }
         return token;
     }

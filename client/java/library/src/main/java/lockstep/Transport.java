@@ -94,7 +94,7 @@ final class Transport {
 
     void close() {
         if (!cleanups.awaitAll()) {
-            Background.LOG.log(Level.WARNING, "closed with unconfirmed releases; those locks expire with their TTL");
+            Log.add(Level.WARNING, "closed with unconfirmed releases; those locks expire with their TTL");
         }
         isClosed = true;
         proxies.forEach(proxy -> proxy.pool.close());

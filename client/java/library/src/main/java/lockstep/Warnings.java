@@ -12,6 +12,6 @@ final class Warnings {
     }
 
     void log(String message) {
-        Background.LOG.log(throttle.takeTurn() ? Level.WARNING : Level.DEBUG, message);
+        Log.add(throttle.takeTurn() ? Level.WARNING : Level.DEBUG, message);
     }
 }

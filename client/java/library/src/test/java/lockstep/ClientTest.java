@@ -17,6 +17,7 @@ import java.net.ServerSocket;
 import java.net.SocketTimeoutException;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.Callable;
@@ -28,6 +29,7 @@ import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.LockSupport;
 import java.util.logging.Level;
 import java.util.logging.Logger;
 import java.util.stream.IntStream;
@@ -243,6 +245,24 @@ class ClientTest {
             started.acquire();
             election.close();
             assertEquals(1, warnings.containing("failed while stopping").size());
+        }
+    }
+
+    @Test
+    void closeWaitsForASlowLog() {
+        var written = new CopyOnWriteArrayList<String>();
+        Logger logger = Logger.getLogger("lockstep");
+        logger.setFilter(record -> {
+            LockSupport.parkNanos(ofMillis(200).toNanos());
+            return written.add(record.getMessage());
+        });
+        try {
+            try (var offline = LockstepClient.builder(Map.of()).proxies("127.0.0.1:1").callTimeout(ofMillis(100)).build()) {
+                assertThrows(UnavailableException.class, () -> offline.get(name));
+            }
+            assertTrue(written.stream().anyMatch(line -> line.contains("127.0.0.1:1/")), written.toString());
+        } finally {
+            logger.setFilter(null);
         }
     }
 

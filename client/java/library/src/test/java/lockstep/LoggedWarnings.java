@@ -12,10 +12,12 @@ final class LoggedWarnings implements AutoCloseable {
     private final List<LogRecord> records = new CopyOnWriteArrayList<>();
 
     LoggedWarnings() {
+        Log.flush();
         logger.setFilter(record -> record.getLevel() == Level.WARNING && records.add(record));
     }
 
     List<LogRecord> containing(String text) {
+        Log.flush();
         return records.stream().filter(record -> record.getMessage().contains(text)).toList();
     }
 

@@ -9,6 +9,7 @@ import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
+import lockstep.AdapterSupport;
 import lockstep.Lease;
 import lockstep.LockLostException;
 import lockstep.LockstepException;
@@ -19,7 +20,6 @@ import net.javacrumbs.shedlock.support.LockException;
 
 /** One run of a job, from its grant through its extensions to its release. */
 final class Run {
-    private static final System.Logger LOG = System.getLogger("lockstep");
     private static final Duration TTL_MIN = Duration.ofSeconds(1);
     /** By job name. They are per thread, so that a run that outlasts its lease never sees its successor's fence. */
     private static final ThreadLocal<Map<String, Run>> RUNS = ThreadLocal.withInitial(ConcurrentHashMap::new);
@@ -107,7 +107,7 @@ final class Run {
                 lease.renew(ttl);
                 return;
             } catch (UnavailableException outage) {
-                LOG.log(Level.WARNING, "cannot extend the job \"" + name + "\" yet; retrying for up to "
+                AdapterSupport.log(Level.WARNING, "cannot extend the job \"" + name + "\" yet; retrying for up to "
                     + lease.remaining().toSeconds() + " s: " + outage.getMessage());
             }
         }
@@ -134,12 +134,13 @@ final class Run {
         } catch (LockLostException lost) {
             reportLoss(lost);
         } catch (IllegalStateException closed) {
-            LOG.log(Level.WARNING, "the job \"" + name + "\" stays locked for its lockAtMostFor: " + closed.getMessage());
+            AdapterSupport.log(Level.WARNING,
+                "the job \"" + name + "\" stays locked for its lockAtMostFor: " + closed.getMessage());
         }
     }
 
     private void reportLoss(LockLostException lost) {
-        LOG.log(Level.ERROR, "the job \"" + name + "\" lost its lock, so another run may have overlapped it; "
+        AdapterSupport.log(Level.ERROR, "the job \"" + name + "\" lost its lock, so another run may have overlapped it; "
             + "check that its lockAtMostFor is long enough: " + lost.getMessage());
     }
 

@@ -13,10 +13,12 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import lockstep.Hold;
 import lockstep.LockLostException;
 import lockstep.LockstepClient;
 import lockstep.UnavailableException;
+import lockstep.support.BlockedLog;
 import lockstep.support.Cluster;
 import lockstep.support.Log;
 import net.javacrumbs.shedlock.core.ClockProvider;
@@ -77,6 +79,16 @@ class ProviderTest {
                 return null;
             }, job("revoked", MINUTE, ZERO))).isInstanceOf(LockExtender.LockCanNotBeExtendedException.class);
             assertThat(log.containing("\"revoked\" lost its lock")).hasSize(1);
+        }
+    }
+
+    @Test
+    void blockedLogDelaysNoUnlock() throws Exception {
+        SimpleLock lock = lock(provider, "unlogged");
+        cluster.administer("revoke --force /ls/shop/jobs/unlogged " + LockstepLockProvider.hold("unlogged").token());
+        var log = new BlockedLog();
+        try (log) {
+            CompletableFuture.runAsync(lock::unlock).get(10, TimeUnit.SECONDS);
         }
     }
 

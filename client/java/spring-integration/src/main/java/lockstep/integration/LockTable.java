@@ -5,12 +5,12 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.locks.ReentrantLock;
+import lockstep.AdapterSupport;
 import lockstep.Hold;
 import lockstep.LockstepException;
 
 /** The state that a registry's locks share. A name has an entry only while a thread holds or awaits it. */
 final class LockTable {
-    private static final System.Logger LOG = System.getLogger("lockstep");
     private static final long WARNING_INTERVAL_NANOS = TimeUnit.SECONDS.toNanos(10);
 
     static final class Entry {
@@ -57,7 +57,7 @@ final class LockTable {
         long now = System.nanoTime();
         long due = nextWarningNanos.get();
         if (now - due >= 0 && nextWarningNanos.compareAndSet(due, now + WARNING_INTERVAL_NANOS)) {
-            LOG.log(Level.WARNING, "cannot lock " + name + " (" + error.reason() + "): " + error.getMessage());
+            AdapterSupport.log(Level.WARNING, "cannot lock " + name + " (" + error.reason() + "): " + error.getMessage());
         }
     }
 }

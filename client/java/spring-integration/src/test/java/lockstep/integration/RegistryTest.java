@@ -19,6 +19,7 @@ import lockstep.LockLostException;
 import lockstep.LockstepClient;
 import lockstep.LockstepException;
 import lockstep.UnavailableException;
+import lockstep.support.BlockedLog;
 import lockstep.support.Cluster;
 import lockstep.support.Log;
 import org.junit.jupiter.api.AfterAll;
@@ -135,6 +136,16 @@ class RegistryTest {
             assertThatThrownBy(lock::lock).isInstanceOf(LockstepException.class);
             assertThatThrownBy(lock::tryLock).isInstanceOf(LockstepException.class);
             assertThat(log.containing("cannot lock /ls/bank/denied (DENIED)")).hasSize(1);
+        }
+    }
+
+    @Test
+    void blockedLogDelaysNoRejection() {
+        Lock lock = new LockstepLockRegistry(client, "/ls/bank").obtain("unlogged");
+        var log = new BlockedLog();
+        try (log) {
+            assertThatThrownBy(() -> CompletableFuture.runAsync(lock::lock).get(10, TimeUnit.SECONDS))
+                .hasCauseInstanceOf(LockstepException.class);
         }
     }
 
