@@ -49,6 +49,7 @@ final class Pool {
 
     private final String host;
     private final int port;
+    private final Resolver resolver;
     private final Supplier<SSLSocketFactory> tls;
     private volatile Deadline lastProgress = Deadline.now();
 
@@ -80,6 +81,7 @@ final class Pool {
     Pool(String host, int port, Supplier<SSLSocketFactory> tls, AddressOrder order) {
         this.host = host;
         this.port = port;
+        this.resolver = new Resolver(host);
         this.tls = tls;
         this.order = order;
     }
@@ -109,7 +111,7 @@ final class Pool {
 
     /** Opens a connection on this thread, for the caller alone. */
     Connection takeNew() throws IOException {
-        List<InetAddress> addresses = List.of(InetAddress.getAllByName(host));
+        List<InetAddress> addresses = resolver.resolve();
         var connection = new Connection();
         mutex.run(() -> {
             connection.address = choose(addresses);
@@ -182,9 +184,12 @@ final class Pool {
         });
     }
 
-    /** Applies the timeouts. */
+    /** Applies the timeouts, and resolves the name of a proxy that has not been used yet. */
     void onTick() {
         mutex.run(() -> {
+            if (!isClosed) {
+                resolver.prefetch();
+            }
             dialing.stream().filter(dial -> dial.since.plus(DIAL_TIMEOUT).hasPassed()).forEach(Connection::close);
             closeIdle(connection -> connection.since.plus(IDLE_TIMEOUT).hasPassed());
         });
@@ -290,7 +295,7 @@ final class Pool {
 
     private void dial(Connection connection) {
         try {
-            List<InetAddress> addresses = List.of(InetAddress.getAllByName(host));
+            List<InetAddress> addresses = resolver.resolve();
             InetAddress address = mutex.get(() -> choose(addresses));
             if (mutex.get(() -> reuseParked(address))) {
                 connection.close();
