@@ -260,11 +260,13 @@ final class Call implements AutoCloseable {
 
     private void onErrorReply(Proxy proxy, Reply reply) {
         LockstepException error = reply.error();
+        // The cluster may have denied a replaced certificate, which the open connections still present.
+        boolean wasOutdated = error.reason().equals("UNAUTHENTICATED") && proxy.pool.retireOutdated(exchange.connection);
         if (error.reason().matches("PROTOCOL|NO_QUORUM|SHUTTING_DOWN")) {
             proxy.recovery.onUnavailable(takeExchange());
         }
         close();
-        if (reply.isProxyError() && !shouldRetry(reply)) {
+        if (reply.isProxyError() && !wasOutdated && !shouldRetry(reply)) {
             throw error;
         }
         String advice = "rejected a plaintext request; to enable TLS, set LOCKSTEP_TLS_CA to the cluster's ca.crt";

@@ -29,6 +29,8 @@ final class Connection {
 
     /** Null until the proxy's name is resolved. */
     volatile InetAddress address;
+    /** The TLS configuration of its handshake. Null for plaintext, or before the handshake. */
+    volatile SSLSocketFactory tlsSockets;
     /** When the dial started, and later when the connection became idle. Guarded by its pool. */
     Deadline since = Deadline.now();
     /** Whether to close it after its current exchange. Guarded by its pool. */
@@ -45,7 +47,8 @@ final class Connection {
         socket = channel.socket();
         socket.setTcpNoDelay(true);
         if (tls != null) {
-            var secured = (SSLSocket) tls.get().createSocket(socket, host, target.getPort(), true);
+            tlsSockets = tls.get();
+            var secured = (SSLSocket) tlsSockets.createSocket(socket, host, target.getPort(), true);
             Tls.handshake(secured, host);
             socket = secured;
         }

@@ -174,6 +174,13 @@ final class Pool {
         });
     }
 
+    /** Retires the connections that were opened before the TLS files changed. Returns whether the given one was. */
+    boolean retireOutdated(Connection rejected) {
+        SSLSocketFactory current = tls == null ? null : tls.get();
+        retire(connection -> connection.tlsSockets != current);
+        return rejected.tlsSockets != current;
+    }
+
     /** Makes later calls prefer another address. The connections stay open, because that one may be no better. */
     void avoid(InetAddress address) {
         mutex.run(() -> {

@@ -35,10 +35,10 @@ final class TlsFiles implements Supplier<SSLSocketFactory> {
 
     /** A null {@code ca} means the JVM's trust store, and a null {@code cert} means no client certificate. */
     TlsFiles(Path ca, Path cert, Path key) {
-        this.ca = ca;
-        this.cert = cert;
-        this.key = key;
-        mutex.run(() -> apply(new Contents(read(CA, ca), read(CERT, cert), read(KEY, key))));
+        this.ca = absolute(ca);
+        this.cert = absolute(cert);
+        this.key = absolute(key);
+        mutex.run(() -> apply(new Contents(read(CA, this.ca), read(CERT, this.cert), read(KEY, this.key))));
     }
 
     @Override
@@ -68,6 +68,11 @@ final class TlsFiles implements Supplier<SSLSocketFactory> {
             sockets = Tls.context(contents.ca(), contents.cert(), contents.key()).getSocketFactory();
             loaded = contents;
         }
+    }
+
+    /** Keeps symbolic links, because Kubernetes rotates a secret by swapping one. */
+    private static Path absolute(Path path) {
+        return path == null ? null : path.toAbsolutePath();
     }
 
     private static Pem read(String what, Path path) {

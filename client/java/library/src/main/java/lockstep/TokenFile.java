@@ -4,15 +4,21 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.lang.System.Logger.Level;
 import java.nio.file.Path;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
+import java.util.regex.Pattern;
 
 /** A bearer token that is read for each request, so that it can rotate. A broken file keeps the previous token. */
 final class TokenFile implements Supplier<String> {
+    /** The form of the tokens from {@code lockstep token create}. */
+    private static final Pattern WELL_FORMED = Pattern.compile("lst_[0-9a-f]{64}");
+
     private final Path path;
+    private final AtomicBoolean isBroken = new AtomicBoolean();
     private volatile String token;
 
     TokenFile(Path path) {
-        this.path = path;
+        this.path = path.toAbsolutePath();
         this.token = read();
     }
 
@@ -25,11 +31,25 @@ final class TokenFile implements Supplier<String> {
     @Override
     public String get() {
         try {
-            token = read();
+            reload();
+            isBroken.set(false);
         } catch (IllegalArgumentException error) {
-            Log.add(Level.DEBUG, "keeping the previous token: " + error.getMessage());
+            Log.add(isBroken.getAndSet(true) ? Level.DEBUG : Level.WARNING,
+                "cannot reload the token file; using the previous token: " + error.getMessage());
         }
         return token;
+    }
+
+    private void reload() {
+        String next = read();
+        if (!next.equals(token) && isWellFormed(token)) {
+            Arguments.require(isWellFormed(next), "the token in " + path + " must be lst_ and 64 hex digits");
+        }
+        token = next;
+    }
+
+    private static boolean isWellFormed(String token) {
+        return WELL_FORMED.matcher(token).matches();
     }
 
     private String read() {

@@ -102,6 +102,29 @@ class SecurityTest {
     }
 
     @Test
+    void onlyAWellFormedTokenReplacesAWellFormedOne() throws Exception {
+        Path path = Files.writeString(directory.resolve("reloaded.token"), "another-form");
+        var file = new TokenFile(path);
+        Files.writeString(path, "another");
+        assertEquals("another", file.get());
+        Files.writeString(path, token);
+        assertEquals(token.strip(), file.get());
+        Files.writeString(path, token.substring(0, 34));
+        assertEquals(token.strip(), file.get());
+    }
+
+    @Test
+    void credentialPathsBecomeAbsoluteButAreNotNormalized() throws Exception {
+        Path empty = Files.writeString(directory.resolve("empty"), "");
+        Path relative = Path.of(".").resolve(Path.of("").toAbsolutePath().relativize(empty));
+        for (var settings : List.of(trusting(Map.of()).tokenFile(relative), trusting(Map.of()).tlsCa(relative),
+            trusting(Map.of()).tlsCertificate(relative, relative))) {
+            var error = assertThrows(IllegalArgumentException.class, settings::build);
+            assertTrue(error.getMessage().contains(relative.toAbsolutePath().toString()), error.getMessage());
+        }
+    }
+
+    @Test
     void quotaEndsATryOrAWaitAsUnavailable() {
         // A try that is retried for this long exceeds the test's timeout.
         try (var client = trusting(Map.of()).token(token).callTimeout(ofSeconds(120)).build()) {
