@@ -1,6 +1,7 @@
 package lockstep;
 
 import java.lang.System.Logger.Level;
+import java.time.Duration;
 
 /** Shares the library's background threads with its adapters. It is not for applications, and may change in any release. */
 public final class AdapterSupport {
@@ -14,5 +15,15 @@ public final class AdapterSupport {
      */
     public static void log(Level level, String message) {
         Log.add(level, message);
+    }
+
+    /**
+     * Runs a task on a daemon thread that inherits no thread-local values. A shortage of threads only delays it.
+     *
+     * @param delay the time from now
+     * @param task the action, which may block
+     */
+    public static void runAfter(Duration delay, Runnable task) {
+        Background.at(Deadline.after(delay), () -> Background.POOL.execute(task));
     }
 }

@@ -6,9 +6,7 @@ import java.time.Instant;
 import java.time.temporal.ChronoUnit;
 import java.util.Map;
 import java.util.Optional;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.TimeUnit;
 import lockstep.AdapterSupport;
 import lockstep.Lease;
 import lockstep.LockLostException;
@@ -121,7 +119,7 @@ final class Run {
             release();
         } else if (delayNanos < lease.remaining().toNanos()) {
             // If the process exits first, the lease expires, which is later still.
-            CompletableFuture.delayedExecutor(delayNanos, TimeUnit.NANOSECONDS).execute(this::release);
+            AdapterSupport.runAfter(Duration.ofNanos(delayNanos), this::release);
         } else if (!lease.isHeld()) {
             lease.lost().thenAccept(this::reportLoss);
         }

@@ -15,6 +15,7 @@ import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import lockstep.Hold;
+import lockstep.Listener;
 import lockstep.LockLostException;
 import lockstep.LockstepClient;
 import lockstep.UnavailableException;
@@ -114,6 +115,26 @@ class ProviderTest {
         lock.unlock();
         awaitFree("extended");
         assertThat(Duration.ofNanos(System.nanoTime() - start)).isBetween(ofSeconds(3), ofSeconds(30));
+    }
+
+    @Test
+    void postponedReleaseRunsOnTheLibrarysThreadsWithoutTheJobsContext() throws Exception {
+        var context = new InheritableThreadLocal<String>();
+        var release = new CompletableFuture<String>();
+        var listener = new Listener() {
+            @Override
+            public void onRelease(String name, Duration held) {
+                release.complete(Thread.currentThread().getName() + " " + context.get());
+            }
+        };
+        context.set("request");
+        try (var other = LockstepClient.builder(cluster.environment()).listener(listener).build()) {
+            SimpleLock lock = lock(new LockstepLockProvider(other, "/ls/shop/jobs"), "postponed");
+            lock.extend(MINUTE, ofSeconds(1)).orElseThrow().unlock();
+            assertThat(release.get()).isEqualTo("lockstep null");
+        } finally {
+            context.remove();
+        }
     }
 
     @Test
