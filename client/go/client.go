@@ -14,9 +14,10 @@ package lockstep
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"sync"
 	"time"
+
+	"lockstep/internal/logqueue"
 )
 
 // closeTimeout limits how long Close waits for the cluster.
@@ -27,7 +28,7 @@ type Client struct {
 	transport   *transport
 	ttl         time.Duration
 	id          string
-	logger      *slog.Logger
+	logger      *logqueue.Logger
 	reporter    reporter
 	callTimeout time.Duration
 	holds       holdIndex
@@ -48,10 +49,12 @@ func New(config Config) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("lockstep: %w", invalid(err))
 	}
+	logger := logqueue.New(config.Logger)
+	config.Logger = logger.Logger
 	c := &Client{
 		ttl:         config.TTL,
 		id:          config.ClientID,
-		logger:      config.Logger,
+		logger:      logger,
 		reporter:    reporter{config.Listener, config.Logger},
 		callTimeout: config.CallTimeout,
 		holds:       holdIndex{locks: map[string]map[*lockState]*Lock{}},
@@ -82,6 +85,7 @@ func Do(ctx context.Context, name string, work func(context.Context, *Lock) erro
 //
 // It returns [ErrUnavailable] if the cluster does not confirm within 2 s. The locks then expire after their TTL.
 func (c *Client) Close() error {
+	defer c.logger.Flush()
 	c.mu.Lock()
 	c.endOpen(ErrClosed)
 	c.mu.Unlock()

@@ -35,7 +35,7 @@ type Config struct {
 	// ClientID is the label of up to 128 bytes that others see on this client's locks. The default is HOST/PID.
 	ClientID string
 	// Logger receives warnings about lost, discarded and nested locks, and at most one about retries every 10 s. The
-	// default is [slog.Default].
+	// default is [slog.Default]. The client calls it in the background, and drops warnings if it stays blocked.
 	Logger *slog.Logger
 	// Listener receives wait times, hold times, losses and retries.
 	Listener Listener

@@ -105,8 +105,7 @@ func (l *Lock) handOut() *Lock {
 // warnIfHeld does not release the lock, because its work may still be running.
 func (l *Lock) warnIfHeld() {
 	if l.Err() == nil {
-		// A slow logger must not block the process's other finalizers.
-		go l.client.logger.Warn("lockstep: a lock was discarded and never released, so it stays held; call Release, or use Do",
+		l.client.logger.Warn("lockstep: a lock was discarded and never released, so it stays held; call Release, or use Do",
 			"name", l.name, "fence", l.fence)
 	}
 }

@@ -90,6 +90,7 @@ func (c *Client) Partitions(ctx context.Context, name string, count int, config 
 		c.logger.With("name", name).WarnContext(ctx, "lockstep: "+message, attributes...)
 	}
 	supervisor := newSupervisor(count, work, warn)
+	defer c.logger.Flush()
 	defer supervisor.finish()
 	var rejoins restartBackoff
 	for open.Err() == nil {

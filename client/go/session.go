@@ -133,7 +133,7 @@ func (s *session) barrier() {
 // keepAlive renews the session until it ends or is idle.
 func (s *session) keepAlive() {
 	go s.notifyLocks()
-	// A slow logger or listener can delay this goroutine, but must not delay the news of a loss.
+	// A slow listener can delay this goroutine, but must not delay the news of a loss.
 	context.AfterFunc(s.ctx, s.loseLocks)
 	// The next keep-alive is due when a third of the TTL has been used.
 	for sleep(s.ctx, max(s.remaining()-s.ttl*2/3, s.ttl/20)) {

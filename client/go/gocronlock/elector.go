@@ -16,6 +16,7 @@ import (
 	"github.com/go-co-op/gocron/v2"
 
 	"lockstep"
+	"lockstep/internal/logqueue"
 )
 
 // retryDelay follows an error that ends a campaign, such as a missing permission.
@@ -43,6 +44,7 @@ type ElectorConfig struct {
 // logs a revoke request, because gocron does not tell an elector whether a job is running.
 type Elector struct {
 	config  ElectorConfig
+	logger  *logqueue.Logger
 	stop    context.CancelFunc
 	stopped chan struct{}
 	// skipped signals that a run was skipped.
@@ -63,9 +65,9 @@ func NewElector(client *lockstep.Client, config ElectorConfig) (*Elector, error)
 		return nil, fmt.Errorf("gocronlock: %w: MaxSkew must be positive, got %v", lockstep.ErrInvalid, config.MaxSkew)
 	}
 	config.MaxSkew = cmp.Or(config.MaxSkew, 3*time.Second)
-	config.Logger = cmp.Or(config.Logger, slog.Default())
+	logger := logqueue.New(cmp.Or(config.Logger, slog.Default()))
 	open, stop := context.WithCancel(context.Background())
-	e := &Elector{config: config, stop: stop, stopped: make(chan struct{}), skipped: make(chan struct{}, 1)}
+	e := &Elector{config: config, logger: logger, stop: stop, stopped: make(chan struct{}), skipped: make(chan struct{}, 1)}
 	go e.reportGracePeriod(open, client)
 	go e.campaign(open, client)
 	return e, nil
@@ -105,6 +107,7 @@ func (e *Elector) Close() {
 	defer e.running.Unlock()
 	e.stop()
 	<-e.stopped
+	e.logger.Flush()
 }
 
 func (e *Elector) currentTerm() (*lockstep.Lock, error) {
@@ -131,7 +134,7 @@ func (e *Elector) campaign(open context.Context, client *lockstep.Client) {
 		if open.Err() != nil || errors.Is(err, lockstep.ErrClosed) {
 			return
 		}
-		e.config.Logger.Warn("gocronlock: cannot campaign, so this replica runs no jobs", "name", e.config.Name, "error", err)
+		e.logger.Warn("gocronlock: cannot campaign, so this replica runs no jobs", "name", e.config.Name, "error", err)
 		select {
 		case <-time.After(retryDelay):
 		case <-open.Done():
@@ -155,7 +158,7 @@ func (e *Elector) reportGracePeriod(open context.Context, client *lockstep.Clien
 		checkedAt = time.Now()
 		if info, err := client.Get(open, e.config.Name); err == nil && info.GraceLeft > 0 {
 			busy := &lockstep.BusyError{GraceLeft: info.GraceLeft}
-			e.config.Logger.Warn("gocronlock: no replica can be elected, so no jobs run", "name", e.config.Name, "error", busy)
+			e.logger.Warn("gocronlock: no replica can be elected, so no jobs run", "name", e.config.Name, "error", busy)
 		}
 	}
 }
@@ -170,7 +173,7 @@ func (e *Elector) lead(open context.Context, lock *lockstep.Lock) error {
 			e.term.Store(lock)
 		case <-requested:
 			requested = nil
-			e.config.Logger.Warn("gocronlock: asked to resign, but a job may be running; restart this replica instead", "name", e.config.Name)
+			e.logger.Warn("gocronlock: asked to resign, but a job may be running; restart this replica instead", "name", e.config.Name)
 		case <-lock.Context().Done():
 			return lock.Err()
 		case <-open.Done():

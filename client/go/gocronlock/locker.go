@@ -15,6 +15,7 @@ import (
 	"github.com/go-co-op/gocron/v2"
 
 	"lockstep"
+	"lockstep/internal/logqueue"
 )
 
 // unlockTimeout limits the wait for a release, which then continues in the background.
@@ -41,6 +42,7 @@ type LockerConfig struct {
 type Locker struct {
 	client *lockstep.Client
 	config LockerConfig
+	logger *logqueue.Logger
 
 	mu sync.Mutex
 	// runs has this replica's latest run of each job, until it and its minimum hold have ended.
@@ -56,8 +58,8 @@ func NewLocker(client *lockstep.Client, config LockerConfig) (*Locker, error) {
 		return nil, fmt.Errorf("gocronlock: %w: Period must be between 1s and 24h (use 24h for rarer jobs), got %v",
 			lockstep.ErrInvalid, config.Period)
 	}
-	config.Logger = cmp.Or(config.Logger, slog.Default())
-	return &Locker{client: client, config: config, runs: map[string]*run{}}, nil
+	logger := logqueue.New(cmp.Or(config.Logger, slog.Default()))
+	return &Locker{client: client, config: config, logger: logger, runs: map[string]*run{}}, nil
 }
 
 // NewJob adds a job that uses this locker, and whose work receives the lock. The name must be unique, and the same in all
@@ -108,7 +110,9 @@ func (l *Locker) skip(ctx context.Context, job string, err error) error {
 	// After a restore, a lock is busy although no other replica runs the job.
 	isExpected := errors.As(err, &busy) && busy.GraceLeft == 0
 	if ctx.Err() == nil && !isExpected {
-		l.config.Logger.WarnContext(ctx, "gocronlock: skipped a run", "job", job, "error", err)
+		l.logger.WarnContext(ctx, "gocronlock: skipped a run", "job", job, "error", err)
+		// A locker has no Close that could do this.
+		l.logger.Flush()
 	}
 	return fmt.Errorf("gocronlock: job %s: %w", job, err)
 }
