@@ -12,13 +12,22 @@ import (
 	"net"
 	"net/url"
 	"os"
+	"path/filepath"
+	"regexp"
+	"runtime"
 	"strings"
+	"sync/atomic"
+	"syscall"
 	"time"
 )
 
 const defaultProxy = "127.0.0.1:7410"
 
+// wellFormedToken matches the tokens of "lockstep token create".
+var wellFormedToken = regexp.MustCompile(`^lst_[0-9a-f]{64}$`)
+
 // Config has the settings of a [Client]. An empty field takes its value from the environment variable that it names.
+// A relative path refers to the working directory at the time of [New].
 type Config struct {
 	// Proxies lists addresses as host:port or as URLs. The client uses one IP address at a time. If that fails, it moves
 	// to the next, and resolves the name again. The default is LOCKSTEP_PROXY (comma-separated), or 127.0.0.1:7410.
@@ -42,7 +51,8 @@ type Config struct {
 
 	// CAFile has the trusted CAs in PEM format, and enables TLS. The default is LOCKSTEP_TLS_CA.
 	//
-	// Each new connection reads the three TLS files again. While they are unusable, their previous contents apply.
+	// Each new connection reads the three TLS files again. While they are unusable, their previous contents apply. If
+	// the cluster rejects the credentials and the files have changed, the client reconnects.
 	CAFile string
 	// CertFile and KeyFile have the client certificate in PEM format. The defaults are LOCKSTEP_TLS_CERT and
 	// LOCKSTEP_TLS_KEY.
@@ -84,12 +94,34 @@ func (c Config) withDefaults() (Config, error) {
 		c.Token = getenv("LOCKSTEP_AUTH_TOKEN")
 		c.TokenFile = getenv("LOCKSTEP_TOKEN_FILE")
 	}
+	for _, path := range []*string{&c.CAFile, &c.CertFile, &c.KeyFile, &c.TokenFile} {
+		absolute, err := absolutePath(*path)
+		if err != nil {
+			return c, fmt.Errorf("cannot find the working directory for a relative path: %w", err)
+		}
+		*path = absolute
+	}
 	host, _ := os.Hostname()
 	c.ClientID = cmp.Or(c.ClientID, fmt.Sprintf("%.100s/%d", host, os.Getpid()))
 	c.TTL = cmp.Or(c.TTL, 10*time.Second)
 	c.CallTimeout = cmp.Or(c.CallTimeout, 10*time.Second)
 	c.Logger = cmp.Or(c.Logger, slog.Default())
 	return c, nil
+}
+
+// absolutePath keeps a path's meaning if the working directory changes. It resolves no symbolic link, because a rotation
+// may swap one, and keeps "..", whose meaning depends on the links before it.
+func absolutePath(path string) (string, error) {
+	if path == "" || filepath.IsAbs(path) {
+		return path, nil
+	}
+	if runtime.GOOS == "windows" {
+		// Windows itself removes "..", and has paths that are relative to a drive.
+		return filepath.Abs(path)
+	}
+	// os.Getwd may return $PWD, whose links can later lead to another directory.
+	directory, err := syscall.Getwd()
+	return directory + "/" + path, err
 }
 
 func (c Config) validate() error {
@@ -150,6 +182,24 @@ func (c Config) token() (string, error) {
 	return token, nil
 }
 
+// tokenSource returns a function that provides the token for a request.
+func (c Config) tokenSource() (func() string, error) {
+	var wasWellFormed atomic.Bool
+	load := func() (string, error) {
+		token, err := c.token()
+		if err != nil {
+			return "", err
+		}
+		if wellFormedToken.MatchString(token) {
+			wasWellFormed.Store(true)
+		} else if wasWellFormed.Load() {
+			return "", errors.New("the token is malformed; expected lst_ and 64 hex digits")
+		}
+		return token, nil
+	}
+	return newReloader(load, c.Logger, "lockstep: cannot reload the token file; using the previous token")
+}
+
 // tlsSource returns a function that provides the settings for a new connection. Those from files resume no sessions, so
 // each handshake verifies the server against the current CAs.
 func (c Config) tlsSource() (func() *tls.Config, error) {
@@ -167,8 +217,12 @@ func (c Config) tlsSource() (func() *tls.Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("cannot load the client certificate or its key: %w", err)
 	}
-	present := func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return certificate(), nil }
-	return func() *tls.Config { return &tls.Config{RootCAs: roots(), GetClientCertificate: present} }, nil
+	return func() *tls.Config {
+		current := certificate()
+		// The pool compares Certificates. With only that field, crypto/tls would withhold a certificate of the wrong CA.
+		present := func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return current, nil }
+		return &tls.Config{RootCAs: roots(), Certificates: []tls.Certificate{*current}, GetClientCertificate: present}
+	}, nil
 }
 
 // proxyURL returns the base URL for an entry of Proxies.

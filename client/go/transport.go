@@ -51,7 +51,7 @@ func newTransport(open context.Context, config Config, reporter reporter) (*tran
 	if err := config.validate(); err != nil {
 		return nil, err
 	}
-	token, err := newReloader(config.token, config.Logger, "lockstep: cannot reload the token file; using the previous token")
+	token, err := config.tokenSource()
 	if err != nil {
 		return nil, err
 	}
@@ -112,6 +112,7 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 				return fmt.Errorf("%w: %w; %s", ErrDenied, failure, t.config.tlsAdvice())
 			}
 		case isResponse && response.Reason == "UNAUTHENTICATED":
+			t.pool.RetireOutdated()
 			if !t.toleratesRejection() {
 				return err
 			}

@@ -3,6 +3,7 @@
 package pool
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
@@ -32,6 +33,8 @@ type Connection struct {
 	// transport has only this socket. Its attempts to dial another fail with ErrNotSent.
 	transport *http.Transport
 	callsMax  int
+	// tls has the credentials of the handshake, and is nil for plaintext.
+	tls *tls.Config
 	// isRetired means that the connection gets no new calls, and closes after its last one.
 	isRetired atomic.Bool
 
@@ -71,6 +74,7 @@ func (c *Connection) handshake(ctx context.Context) error {
 	config := a.pool.tls()
 	config.ServerName = cmp.Or(config.ServerName, a.proxy.url.Hostname())
 	config.NextProtos = protocols()
+	c.tls = config
 	stream := tls.Client(c.socket, config)
 	if err := stream.HandshakeContext(ctx); err != nil {
 		return err
@@ -193,6 +197,15 @@ func (c *Connection) probe(ctx context.Context) error {
 	defer response.Body.Close()
 	_, err = io.Copy(io.Discard, io.LimitReader(response.Body, probeBytesMax))
 	return err
+}
+
+// isOutdated reports whether the handshake used other CAs or another certificate than current has.
+func (c *Connection) isOutdated(current *tls.Config) bool {
+	if c.tls == nil {
+		return false
+	}
+	isSameChain := func(a, b tls.Certificate) bool { return slices.EqualFunc(a.Certificate, b.Certificate, bytes.Equal) }
+	return !c.tls.RootCAs.Equal(current.RootCAs) || !slices.EqualFunc(c.tls.Certificates, current.Certificates, isSameChain)
 }
 
 func (c *Connection) isMultiplexed() bool { return c.callsMax > 1 }

@@ -160,6 +160,22 @@ func (p *Pool) leave(route Route) {
 	}
 }
 
+// RetireOutdated gives no more calls to the connections whose TLS credentials have been replaced.
+func (p *Pool) RetireOutdated() {
+	current := p.tls()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, proxy := range p.proxies {
+		for _, a := range proxy.addresses {
+			for _, c := range a.connections() {
+				if c.isOutdated(current) {
+					c.isRetired.Store(true)
+				}
+			}
+		}
+	}
+}
+
 // Rotation returns the number of failures after which every known address has had a turn.
 func (p *Pool) Rotation() int {
 	p.mu.Lock()
