@@ -26,6 +26,8 @@ const (
 	connectTimeout = 20 * time.Second
 	// lookupInterval is the shortest time between two lookups of a name.
 	lookupInterval = 250 * time.Millisecond
+	// standbyLookupInterval applies instead to a name that has never been resolved, and that no call needs yet.
+	standbyLookupInterval = 10 * time.Second
 )
 
 var (
@@ -121,6 +123,12 @@ func (p *Pool) Take(ctx context.Context, priority Priority) (*Connection, Route,
 func (p *Pool) route(ctx context.Context) (Route, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	// A failover during a DNS outage needs the addresses of proxies that have never been used.
+	for _, standby := range p.proxies {
+		if len(standby.addresses) == 0 && time.Since(standby.lookedUpAt) >= standbyLookupInterval {
+			p.lookUp(standby)
+		}
+	}
 	proxy := p.proxies[p.current]
 	if len(proxy.addresses) == 0 {
 		p.lookUp(proxy)
@@ -157,6 +165,8 @@ func (p *Pool) leave(route Route) {
 	}
 	if p.proxies[p.current] == proxy {
 		p.current = (p.current + 1) % len(p.proxies)
+		// Its addresses may be as old as the client.
+		p.lookUp(p.proxies[p.current])
 	}
 }
 
