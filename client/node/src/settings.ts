@@ -6,6 +6,7 @@ import { hostname } from "node:os";
 import { Credentials } from "./credentials.js";
 import { checkKeys, checkRange, checkText, InvalidArgumentError, invalid } from "./errors.js";
 import { checkListener, type Listener } from "./listener.js";
+import { stderrLogger } from "./stderr.js";
 
 export const DEFAULT_PROXY = "127.0.0.1:7410";
 
@@ -36,7 +37,7 @@ export interface ClientOptions {
   token?: string;
   /** The path of a file with the token, which may be replaced at any time. Default: `LOCKSTEP_TOKEN_FILE`. */
   tokenFile?: string;
-  /** Receives warnings about retries and lost locks. Default: `console`. */
+  /** Receives warnings about retries and lost locks, and must not block. Default: stderr. */
   logger?: Logger;
   /** Receives wait times, hold times, losses and retries, for metrics. */
   listener?: Listener;
@@ -93,7 +94,7 @@ export function resolveSettings(options: ClientOptions): Settings {
     env = process.env,
     ttlMs = 10_000,
     callTimeoutMs = 10_000,
-    logger = console,
+    logger = stderrLogger,
     listener = {},
   } = options;
   const { clientId = `${hostname()}/${process.pid}`, proxy = env.LOCKSTEP_PROXY || DEFAULT_PROXY } = options;
