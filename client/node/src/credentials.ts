@@ -4,6 +4,7 @@
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";
+import { isAbsolute, resolve } from "node:path";
 import { createSecureContext, type SecureContext } from "node:tls";
 import { isDeepStrictEqual } from "node:util";
 import { checkKeys, InvalidArgumentError } from "./errors.js";
@@ -13,6 +14,8 @@ const RELOAD_INTERVAL_MS = 100;
 const CA = "tls.caFile (LOCKSTEP_TLS_CA)";
 const CERT = "tls.certFile (LOCKSTEP_TLS_CERT)";
 const KEY = "tls.keyFile (LOCKSTEP_TLS_KEY)";
+/** As from `lockstep token create`. */
+const WELL_FORMED_TOKEN = /^lst_[0-9a-f]{64}$/;
 
 type Env = NonNullable<ClientOptions["env"]>;
 
@@ -34,9 +37,9 @@ export class Credentials {
   constructor(options: ClientOptions, env: Env, logger: Logger) {
     const tls = options.tls ?? {};
     checkKeys(tls, ["caFile", "certFile", "keyFile"]);
-    const caFile = tls.caFile ?? env.LOCKSTEP_TLS_CA;
-    const certFile = tls.certFile ?? env.LOCKSTEP_TLS_CERT;
-    const keyFile = tls.keyFile ?? env.LOCKSTEP_TLS_KEY;
+    const caFile = absolutePath(tls.caFile ?? env.LOCKSTEP_TLS_CA);
+    const certFile = absolutePath(tls.certFile ?? env.LOCKSTEP_TLS_CERT);
+    const keyFile = absolutePath(tls.keyFile ?? env.LOCKSTEP_TLS_KEY);
     if (Boolean(certFile) !== Boolean(keyFile)) throw new InvalidArgumentError(`set both ${CERT} and ${KEY}`);
     this.hasTlsFiles = Boolean(caFile || certFile);
     this.#loadTls = tlsReloader({ caFile, certFile, keyFile }, logger);
@@ -84,11 +87,18 @@ function tokenLoader(options: ClientOptions, env: Env): () => string | undefined
     throw new InvalidArgumentError("set a token or a token file, not both");
   const fromEnv = { token: env.LOCKSTEP_AUTH_TOKEN || undefined, tokenFile: env.LOCKSTEP_TOKEN_FILE };
   const { token, tokenFile } = options.token !== undefined || options.tokenFile ? options : fromEnv;
+  const path = absolutePath(tokenFile);
+  let wasWellFormed = false;
   return () => {
-    const text = read(tokenFile, "tokenFile (LOCKSTEP_TOKEN_FILE)") ?? token?.trim();
+    const text = read(path, "tokenFile (LOCKSTEP_TOKEN_FILE)") ?? token?.trim();
     if (text !== undefined && !/^[!-~]+$/.test(text)) {
       throw new InvalidArgumentError("the token must be one word of ASCII, as from `lockstep token create`");
     }
+    const isWellFormed = WELL_FORMED_TOKEN.test(text ?? "");
+    if (wasWellFormed && !isWellFormed) {
+      throw new InvalidArgumentError("the token is malformed; expected lst_ and 64 hex digits");
+    }
+    wasWellFormed = isWellFormed;
     return text;
   };
 }
@@ -143,6 +153,20 @@ function checkCertificates(pem: string, setting: string): void {
     } catch (cause) {
       throw new InvalidArgumentError(`certificate ${index + 1} in ${setting} is unreadable`, { cause });
     }
+  }
+}
+
+/**
+ * Keeps a path's meaning if the working directory changes. It resolves no symbolic link, because a rotation may swap
+ * one, and keeps `..`, whose meaning depends on the links before it.
+ */
+function absolutePath(path: string | undefined): string | undefined {
+  if (!path || typeof path !== "string" || isAbsolute(path)) return path;
+  try {
+    // Windows itself removes `..`, and has paths that are relative to a drive.
+    return process.platform === "win32" ? resolve(path) : `${process.cwd()}/${path}`;
+  } catch (cause) {
+    throw new InvalidArgumentError("cannot find the working directory for a relative path", { cause });
   }
 }
 
