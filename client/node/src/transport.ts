@@ -162,6 +162,7 @@ export class Transport {
 
   async #send({ method, body, options, scope, attempts }: Call, attempt: Attempt): Promise<Exchange> {
     const { timeoutMs } = attempts;
+    this.#candidates.resolveUnknown();
     attempt.peer = attempt.endpoint.peers[0] ?? (await scope.race(attempt.endpoint.firstPeer(timeoutMs)));
     scope.throwIfAborted();
     const { credentials } = this.settings;

@@ -11,6 +11,8 @@ import { SilenceError } from "./exchange.js";
 import { Peer } from "./peer.js";
 
 const LOOKUP_INTERVAL_MS_MIN = 500;
+/** Applies instead to a name that has never been resolved, and that no request needs yet. */
+const STANDBY_LOOKUP_INTERVAL_MS = 10_000;
 
 /** One entry of the `proxy` option. */
 export class Endpoint {
@@ -70,6 +72,7 @@ export class Endpoint {
 export class Candidates {
   /** The first is in use. */
   readonly #endpoints: Endpoint[];
+  #nextStandbyLookupAtMs = 0;
 
   constructor(settings: Settings) {
     this.#endpoints = arrange(settings.proxies, settings).map((url) => new Endpoint(url, settings));
@@ -83,12 +86,23 @@ export class Candidates {
     return this.#endpoints.reduce((sum, { peers }) => sum + Math.max(1, peers.length), 0);
   }
 
+  /** Resolves the names without an address, because a failover during a DNS outage could not. */
+  resolveUnknown(): void {
+    if (performance.now() < this.#nextStandbyLookupAtMs) return;
+    this.#nextStandbyLookupAtMs = performance.now() + STANDBY_LOOKUP_INTERVAL_MS;
+    for (const endpoint of this.#endpoints) {
+      if (endpoint.peers.length === 0) endpoint.resolve().catch(() => {});
+    }
+  }
+
   /** Moves to the next candidate, unless another call already has. `peer` is absent after a failed lookup. */
   onFailure(endpoint: Endpoint, peer: Peer | undefined): void {
     if (endpoint !== this.current || peer !== endpoint.peers[0]) return;
     rotate(endpoint.peers);
     rotate(this.#endpoints);
     endpoint.resolve().catch(() => {});
+    // Its addresses may be as old as the client.
+    this.current.resolve().catch(() => {});
   }
 
   close(reason: Error): void {
