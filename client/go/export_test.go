@@ -26,3 +26,11 @@ func (c *Client) NamespaceCount() int {
 	defer c.mu.Unlock()
 	return len(c.namespaces)
 }
+
+// StopSessionTimer reports whether the timer of the lock's session was still pending.
+func (l *Lock) StopSessionTimer() bool {
+	s := l.claim.session.lifetime
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.timer.Stop()
+}

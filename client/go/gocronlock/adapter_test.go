@@ -256,3 +256,36 @@ func TestWrongSettingsFailClearly(t *testing.T) {
 	defer elector.Close()
 	lines.expect(t, "cannot campaign")
 }
+
+// A blockedOutput reports each write, and then blocks until it is resumed.
+type blockedOutput struct {
+	lines   logLines
+	resumed chan struct{}
+}
+
+func (b blockedOutput) Write(line []byte) (int, error) {
+	b.lines <- string(line)
+	<-b.resumed
+	return len(line), nil
+}
+
+func TestBlockedLoggerDelaysNoResignationOrSkip(t *testing.T) {
+	client, name := setUp(t)
+	output := blockedOutput{lines: make(logLines, 10), resumed: make(chan struct{})}
+	defer close(output.resumed)
+	logger := slog.New(slog.NewTextHandler(output, nil))
+	elector := must(gocronlock.NewElector(client, gocronlock.ElectorConfig{Name: name, Logger: logger}))
+	awaitLeadership(t, elector)
+	server.RequestRevoke(t, name)
+	output.lines.expect(t, "asked to resign")
+	locker := must(gocronlock.NewLocker(client, gocronlock.LockerConfig{Prefix: name, Period: time.Hour, Logger: logger}))
+	run := must(locker.Lock(context.Background(), "a"))
+	defer run.Unlock(context.Background())
+	skipped := make(chan error, 1)
+	go func() {
+		elector.Close()
+		skipped <- errorOf(locker.Lock(context.Background(), "a"))
+	}()
+	expect(t, receive(t, skipped), gocronlock.ErrTooSoon)
+	server.WaitFor(t, name, 0, 0)
+}

@@ -1,5 +1,7 @@
 //! The entry point of the API, and the loop that makes an acquire outlast sessions and lease keys.
 
+import { AsyncResource } from "node:async_hooks";
+import { detach } from "./context.js";
 import {
   ClosedError,
   checkText,
@@ -123,7 +125,7 @@ export class Client implements AsyncDisposable {
   async tryAcquire(name: string, options: Omit<LockOptions, "wait"> = {}): Promise<Lock | null> {
     const request = new LockRequest(name, { ...options, wait: false });
     const hold = await this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
-    if (!hold) this.#graceCheck.onBusy(request);
+    if (!hold) detach(() => this.#graceCheck.onBusy(request));
     return hold && this.#transport.holds.handOut(hold);
   }
 
@@ -237,7 +239,9 @@ export class Client implements AsyncDisposable {
   ): Promise<void> {
     const worker = parseWorker(name, count, work, options);
     checkWork(work, "third");
-    await keepProcessAlive(runWorker(this.#transport, worker, this.#closed, options.signal));
+    // Only the work belongs to the caller's context.
+    worker.work = AsyncResource.bind(work);
+    await keepProcessAlive(detach(() => runWorker(this.#transport, worker, this.#closed, options.signal)));
   }
 
   /**
@@ -311,20 +315,22 @@ export class Client implements AsyncDisposable {
    * In an outage it resolves after 2 s, and the locks expire with their TTL.
    */
   close(): Promise<void> {
-    if (!this.#closed.aborted) {
-      const error = new ClosedError("the client is closed");
-      this.#closed.abort(error);
-      for (const sessions of this.#sessions.values()) {
-        for (const session of sessions) session.end(CLIENT_CLOSED);
-      }
-      this.#closing = keepProcessAlive(this.#transport.close(error));
-    }
+    if (!this.#closed.aborted) this.#closing = detach(() => this.#close());
     return Promise.resolve(this.#closing);
   }
 
   /** Calls {@link close} at the end of an `await using` block. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
+  }
+
+  #close(): Promise<void> {
+    const error = new ClosedError("the client is closed");
+    this.#closed.abort(error);
+    for (const sessions of this.#sessions.values()) {
+      for (const session of sessions) session.end(CLIENT_CLOSED);
+    }
+    return keepProcessAlive(this.#transport.close(error));
   }
 
   /** Returns whether `work` was asked to stop, rather than ending by itself. */
@@ -440,7 +446,7 @@ export class Client implements AsyncDisposable {
     const scope = new Scope(this.#closed, options.signal);
     const source = open(scope);
     try {
-      while (!scope.aborted) yield (await keepProcessAlive(source.next())).value;
+      while (!scope.aborted) yield (await keepProcessAlive(detach(() => source.next()))).value;
     } catch (error) {
       if (!scope.hasCaused(error)) throw error;
     } finally {
@@ -454,7 +460,7 @@ export class Client implements AsyncDisposable {
     const scope = new Scope(options.signal, this.#closed);
     try {
       scope.throwIfAborted();
-      return await keepProcessAlive(this.#transport.track(call(scope)));
+      return await keepProcessAlive(detach(() => this.#transport.track(call(scope))));
     } finally {
       scope.close();
     }

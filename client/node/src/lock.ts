@@ -1,5 +1,6 @@
 //! A granted lock. Every read checks the deadlines itself, because timers do not fire in a blocked event loop.
 
+import { detach } from "./context.js";
 import { LockLostError, UnavailableError } from "./errors.js";
 import type { Grant } from "./protocol.js";
 import { type AbortOptions, checkAbortOptions, encodeValue } from "./request.js";
@@ -207,10 +208,7 @@ export class Hold implements Lock {
     if (this.#release) return this.#release;
     const hadEnded = this.hasEnded;
     // That check runs the application's abort listeners, which may have released the lock.
-    this.#release ??= keepProcessAlive(this.#backing.release()).then((wasHeld) => {
-      if (!wasHeld && !this.#loss) this.#recordLoss("it had ended before its release");
-      return !this.#loss;
-    });
+    this.#release ??= detach(() => this.#sendRelease());
     if (!hadEnded) this.#reportEnd();
     return this.#release;
   }
@@ -238,17 +236,23 @@ export class Hold implements Lock {
     this.throwIfEnded();
     const scope = new Scope(this.#lost, options.signal);
     try {
-      if (!(await keepProcessAlive(send(scope)))) this.onLost("it expired, or was revoked or released");
+      if (!(await keepProcessAlive(detach(() => send(scope))))) this.onLost("it expired, or was revoked or released");
     } finally {
       scope.close();
     }
     this.throwIfEnded();
   }
 
+  async #sendRelease(): Promise<boolean> {
+    const wasHeld = await keepProcessAlive(this.#backing.release());
+    if (!wasHeld && !this.#loss) this.#recordLoss("it had ended before its release");
+    return !this.#loss;
+  }
+
   /** Returns whether a deadline is in doubt, and if so asks the cluster. */
   #checkDoubt(): boolean {
     const isInDoubt = this.#backing.deadlines.some((deadline) => deadline.isInDoubt);
-    if (isInDoubt) this.#backing.confirm();
+    if (isInDoubt) detach(() => this.#backing.confirm());
     return isInDoubt;
   }
 
@@ -266,6 +270,6 @@ export class Hold implements Lock {
 
   checkDeadlines(): void {
     const passed = this.#backing.deadlines.find((deadline) => deadline.hasPassed);
-    if (passed) this.onLost(passed.reason);
+    if (passed) detach(() => this.onLost(passed.reason));
   }
 }

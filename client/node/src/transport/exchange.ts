@@ -1,5 +1,7 @@
 //! One HTTP request and its response, on either version of HTTP.
 
+import { detach } from "../context.js";
+
 /** Limits the unread part of a response. A watcher that falls this far behind resumes from its cursor. */
 const UNREAD_CHARS_MAX = 16 << 20;
 
@@ -78,6 +80,7 @@ export class Exchange {
     if (this.#hasEnded) return;
     this.#failure = { error };
     this.onEnd();
-    this.withdraw?.();
+    // A caller's abort ends up here, and can make the pool open a connection for other requests.
+    detach(() => this.withdraw?.());
   };
 }
