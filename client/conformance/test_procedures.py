@@ -35,7 +35,8 @@ def test_all_languages_survive_the_rotation_of_certificates(cluster):
 @pytest.mark.parametrize("language", LANGUAGES)
 def test_replaced_certificate_is_denied_on_the_nodes_before_the_proxies(cluster, language):
     fingerprint = cluster.run("cert show --fingerprint certs/shop.crt")
-    with undisturbed(cluster, NAME, [language], **SHOP):
+    # A failover to a second proxy would open a new connection in any case.
+    with undisturbed(cluster, NAME, [language], proxies=PROXIES[:1], **SHOP):
         cluster.issue("shop", "--force")
         (cluster.directory / "denied").write_text(fingerprint)
         time.sleep(15)
