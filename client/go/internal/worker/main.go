@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -66,7 +67,24 @@ func newClient() (*lockstep.Client, error) {
 	return lockstep.New(config)
 }
 
+// startSpareThreads prepares for a shortage of threads. The Go runtime aborts if it cannot start one, but keeps idle ones.
+func startSpareThreads() {
+	count := runtime.GOMAXPROCS(0) + 16
+	var locked sync.WaitGroup
+	locked.Add(count)
+	for range count {
+		go func() {
+			runtime.LockOSThread()
+			defer runtime.UnlockOSThread()
+			locked.Done()
+			locked.Wait()
+		}()
+	}
+	locked.Wait()
+}
+
 func main() {
+	startSpareThreads()
 	client, err := newClient()
 	if err != nil {
 		log.Fatal(err)
