@@ -77,7 +77,8 @@ export class Client implements AsyncDisposable {
    * @throws `InvalidArgumentError` if a setting is invalid or a file is unreadable.
    */
   constructor(options: ClientOptions = {}) {
-    this.#transport = (options as InternalOptions)?.[TRANSPORT] ?? new Transport(resolveSettings(options));
+    const fake = (options as InternalOptions)?.[TRANSPORT];
+    this.#transport = fake ?? detach(() => new Transport(resolveSettings(options)));
     this.#graceCheck = new GraceCheck(this.#transport);
   }
 
