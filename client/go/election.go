@@ -49,8 +49,11 @@ func (c *Client) Lead(ctx context.Context, name, value string, work func(context
 		if !isLost && elected.releaseRequested.Err() == nil && !errors.Is(workErr, errUnconfirmed) {
 			return err
 		}
-		c.logger.WarnContext(ctx, "lockstep: term ended, campaigning again", "name", name, "error", err)
-		sleep(ctx, campaignDelay)
+		// The next acquire of a closed client fails at once.
+		if c.open.Err() == nil {
+			c.logger.WarnContext(ctx, "lockstep: term ended, campaigning again", "name", name, "error", err)
+			sleep(ctx, campaignDelay)
+		}
 	}
 }
 

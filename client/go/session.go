@@ -233,6 +233,7 @@ const closeRetryMax = time.Hour
 
 // close ends the session in the cluster, which frees its locks and waits at once.
 func (s *session) close() {
+	s.end(ErrClosed) // Stops the timer, which the end of the client's context does not.
 	if s.err() == errSessionEnded {
 		time.AfterFunc(releaseTimeout, s.endReleasing)
 	} else {
