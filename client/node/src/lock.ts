@@ -236,7 +236,8 @@ export class Hold implements Lock {
     this.throwIfEnded();
     const scope = new Scope(this.#lost, options.signal);
     try {
-      if (!(await keepProcessAlive(detach(() => send(scope))))) this.onLost("it expired, or was revoked or released");
+      if (!(await keepProcessAlive(detach(() => send(scope)))))
+        this.onLost("it expired, or was revoked or released");
     } finally {
       scope.close();
     }
@@ -259,6 +260,8 @@ export class Hold implements Lock {
   #recordLoss(reason: string): void {
     this.#loss = new LockLostError(`lost ${this.name}: ${reason}`);
     if (reason === CLIENT_CLOSED || reason === POOL_LEFT) return;
+    // A lease outlives its client, but its reports do not.
+    if (this.#transport.isClosed) return;
     this.#transport.log.onLost(this.name, reason);
     this.#transport.listener.onLoss?.(this.name, this.#loss);
   }

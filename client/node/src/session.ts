@@ -7,7 +7,7 @@ import { Hold } from "./lock.js";
 import { type Grant, SESSION_ENDED, validUntil } from "./protocol.js";
 import { type LockRequest, type Miss, missOf } from "./request.js";
 import { Scope } from "./scope.js";
-import { CLEANUP_WAIT_MS, Deadline, Gate, type Instant, waitAtMost } from "./time.js";
+import { CLEANUP_WAIT_MS, Deadline, Gate, type Instant, pause, waitAtMost } from "./time.js";
 import type { Transport } from "./transport.js";
 
 const ACQUIRE_ENDED = [...SESSION_ENDED, "LOST", "STALE_REQUEST"];
@@ -265,9 +265,9 @@ export class Session {
         // The claim stays until the cluster ends it, so that `end` does not close the session either.
         if (this.#mustExpire(claim)) return false;
         if (!owesSetDelay(claim)) return sendRelease();
-        setTimeout(() => {
+        void pause(claim.request.options.lockDelayMs ?? 0, this.#life).then(() => {
           if (!this.#life.aborted) void sendRelease();
-        }, claim.request.options.lockDelayMs).unref();
+        });
         return true;
       },
     });

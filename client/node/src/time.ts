@@ -174,8 +174,16 @@ export async function pause(ms: number, scope: Scope): Promise<void> {
   if (!scope.aborted) await sleep(ms, scope).catch(() => {});
 }
 
-export function sleep(ms: number, scope: Scope): Promise<void> {
-  return scope.race(new Promise((resolve) => setTimeout(resolve, ms).unref()));
+export async function sleep(ms: number, scope: Scope): Promise<void> {
+  let timer: NodeJS.Timeout | undefined;
+  const elapsed = new Promise((resolve) => {
+    timer = setTimeout(resolve, ms).unref();
+  });
+  try {
+    await scope.race(elapsed);
+  } finally {
+    clearTimeout(timer);
+  }
 }
 
 /** Settles like `promise`, or resolves to `undefined` after `ms`. The work behind `promise` continues. */

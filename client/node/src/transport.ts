@@ -80,6 +80,10 @@ export class Transport {
     this.#candidates = new Candidates(settings);
   }
 
+  get isClosed(): boolean {
+    return this.#closed.aborted;
+  }
+
   async call<M extends Method>(method: M, body: Body, options: CallOptions): Promise<Reply<Replies[M]>> {
     const call = this.#begin(method, body, options);
     try {
