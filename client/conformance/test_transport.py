@@ -146,7 +146,8 @@ def test_clients_spread_unless_they_keep_the_order(cluster, start, name, has_one
         first = stack.enter_context(Relay(cluster))
         if has_one_name:
             second = stack.enter_context(Relay(cluster, host=SECOND_HOST, port=first.port))
-            settings = {"hosts": cluster.publish(HOST, SECOND_HOST), "PROXY": f"{PROXY_NAME}:{first.port}"}
+            hosts = cluster.publish(HOST, SECOND_HOST)
+            settings = {"files": {"/etc/hosts": hosts}, "PROXY": f"{PROXY_NAME}:{first.port}"}
         else:
             second = stack.enter_context(Relay(cluster))
             settings = {"PROXY": f"{first.address},{second.address}"}
