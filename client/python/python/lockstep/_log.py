@@ -22,7 +22,7 @@ _postponed: collections.deque[logging.LogRecord] = collections.deque(maxlen=_POS
 def deliver_logs() -> None:
     """Log the postponed records, and then the warnings of the client's background thread."""
     if _postponed:
-        # Another thread may take the last record.
+        # Other threads take records too, so only `popleft` can tell that none is left.
         with contextlib.suppress(IndexError):
             while not _is_output_blocked():
                 logger.handle(_postponed.popleft())
@@ -38,7 +38,7 @@ def _admit(record: logging.LogRecord) -> bool:
 
 
 def _is_output_blocked() -> bool:
-    handlers: list[logging.Handler] = []
+    handlers: list[logging.Handler | None] = []
     current: logging.Logger | None = logger
     while current:
         handlers += current.handlers

@@ -91,7 +91,7 @@ impl Partitions {
                         restarts.on_returned(work(guard.partition()));
                     }
                 };
-                spawn_with_retries(scope, serve).inspect_err(|_| worker.leave())?;
+                spawn_with_retries(scope, thread::Builder::new, serve).inspect_err(|_| worker.leave())?;
             }
             Ok(())
         })
@@ -101,10 +101,11 @@ impl Partitions {
 /// Outlasts a brief shortage of threads.
 fn spawn_with_retries<'scope>(
     scope: &'scope thread::Scope<'scope, '_>,
+    mut builder: impl FnMut() -> thread::Builder,
     run: impl FnOnce() + Clone + Send + 'scope,
 ) -> Result<(), Error> {
     let started = Instant::now();
-    while let Err(error) = thread::Builder::new().spawn_scoped(scope, run.clone()) {
+    while let Err(error) = builder().spawn_scoped(scope, run.clone()) {
         if started.elapsed() >= SPAWN_TIMEOUT {
             return Err(Error::Stopped { operation: format!("starting a thread for a partition ({error})") });
         }
@@ -136,5 +137,20 @@ impl PartitionObserver {
     #[expect(clippy::should_implement_trait, reason = "a watch has no end")]
     pub fn next(&mut self) -> Result<Assignment, Error> {
         self.1.block_on(self.0.next())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thread_starts_after_a_brief_shortage() {
+        // No address space has room for the first two stacks.
+        let mut sizes = [1 << 60, 1 << 60, 1 << 20].into_iter();
+        let builder = || thread::Builder::new().stack_size(sizes.next().unwrap());
+        let (ran, runs) = std::sync::mpsc::channel();
+        thread::scope(|scope| spawn_with_retries(scope, builder, move || ran.send(()).unwrap())).unwrap();
+        assert_eq!(runs.iter().count(), 1);
     }
 }
