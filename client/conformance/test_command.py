@@ -1,4 +1,4 @@
-"""`lockstep lock` and `lockstep elect` through long outages, and on a troubled host."""
+"""`lockstep lock` and `lockstep elect` through long outages, and shortages on their host."""
 
 import contextlib
 import time

@@ -1,4 +1,4 @@
-"""A holder stays safe when its own host is in trouble: blocked output, and no threads or descriptors."""
+"""A holder stays safe through faults on its own host: blocked output, and no threads or descriptors."""
 
 import contextlib
 import fcntl

@@ -176,11 +176,11 @@ def test_warnings_wait_for_a_full_pipe_instead_of_blocking(spawn: Spawn) -> None
         hold = client.lock(NAME).acquire()
         client.revoke(NAME, hold.token, hold.session, force=True)
         hold.wait_lost()
-        print("told")
+        print("lost")
         input()
         client.get(NAME)
     """)
-    read_until(process.stdout, "told")
+    read_until(process.stdout, "lost")
     assert process.stderr
     process.stderr.read(8192)
     print(file=process.stdin, flush=True)

@@ -148,7 +148,7 @@ impl Driver {
         let mut sleep = Box::pin(tokio::time::sleep(IDLE_MAX));
         let mut sleeps_until = Time::NEVER;
         loop {
-            // The application may keep guards, and with them this driver, long after it has closed the client.
+            // Guards keep this driver running, and the application may keep them long after the close.
             if self.is_closed {
                 self.core.disconnect_if_idle();
             }

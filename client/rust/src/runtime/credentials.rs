@@ -71,8 +71,8 @@ impl Credentials {
         self.token.as_ref().map(|source| source.token.clone())
     }
 
-    /// Starts reading the token file again, if there is one and a thread can start. A stalled file system must
-    /// not block the thread that sends keep-alives.
+    /// Starts reading the token file again, if there is one and a thread can start. A stalled file system
+    /// must not block the thread that sends keep-alives.
     pub(crate) fn reload_token(&self) -> Option<oneshot::Receiver<()>> {
         let token = self.token.clone().filter(|token| token.file.is_some())?;
         blocking::spawn(move || token.reload()).ok()

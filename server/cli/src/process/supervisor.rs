@@ -7,8 +7,8 @@
 //!
 //! Invariant: no process of the command runs past the deadline, and the exit is reported only after all of
 //! them have exited. The exceptions are processes that start their own session or that the supervisor may not
-//! signal. Only fencing protects against those. The supervisor writes no output while the command runs, because
-//! a write could block or stop it.
+//! signal. Only fencing protects against those. The supervisor writes no output while the command runs,
+//! because a write could block or stop it.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;

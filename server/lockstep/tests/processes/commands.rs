@@ -384,7 +384,7 @@ fn sigint_and_exit_code_are_propagated() {
     expect_exit(Process::spawn(shell), 3, "");
 }
 
-/// Runs `lockstep lock` with a stderr on which every write blocks, for as long as the returned socket is open.
+/// Runs `lockstep lock` with a stderr on which every write blocks, while the returned socket is open.
 fn spawn_with_blocked_stderr(cli: &Cli, options: &[&str], script: &str) -> (Process, UnixStream) {
     let (reader, mut writer) = UnixStream::pair().expect("a pair of sockets");
     writer.set_nonblocking(true).expect("set the mode");

@@ -13,7 +13,7 @@ use crate::api::partition::{FailureLogs, Restarts};
 use crate::api::shutdown::unless;
 use crate::{Assignment, Error, Partition, Shutdown, Worker};
 
-/// How long a worker tries to start a partition's thread. It then leaves the pool, so that others take its share.
+/// How long a worker tries to start a partition's thread, before it leaves its share to the other workers.
 const SPAWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Client {
