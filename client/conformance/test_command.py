@@ -61,3 +61,14 @@ def test_command_survives_a_brief_shortage(cluster, name, shortage):
                 stack.enter_context(cluster.killed(node))
                 time.sleep(2)
             assert holder.wait(3 * TTL) == 0
+
+
+@pytest.mark.parametrize("shortage", [without_threads, without_descriptors])
+def test_command_starts_after_a_shortage_at_its_grant(cluster, name, shortage):
+    unblock = cluster.block(name)
+    with cluster.running(f"lock {name}", "sh -c 'exit 3'") as waiter:
+        cluster.await_waiter(name)
+        with shortage(waiter):
+            unblock()
+            time.sleep(2)
+        assert waiter.wait(TTL) == 3

@@ -64,8 +64,9 @@ def without_threads(process):
         (group / "pids.max").write_text("0")
         yield
     finally:
-        with contextlib.suppress(ProcessLookupError):
-            (root / "cgroup.procs").write_text(str(process.pid))
+        for pid in (group / "cgroup.procs").read_text().split():
+            with contextlib.suppress(ProcessLookupError):
+                (root / "cgroup.procs").write_text(pid)
         group.rmdir()
 
 

@@ -243,3 +243,11 @@ test("a quota fails a try at once, and a wait at its end", async (t) => {
   assert.doesNotMatch(warnings.join(), /max_locks/);
   await assert.rejects(client.acquire("/ls/small/d", { timeoutMs: 300 }), refusal);
 });
+
+test("a variable that disables verification for the process does not apply to the client", async (t) => {
+  execFileSync(process.env.LOCKSTEP_BINARY, ["cert", "ca", "stranger", "--dir", path("stranger")]);
+  process.env.NODE_TLS_REJECT_UNAUTHORIZED = "0";
+  t.after(() => delete process.env.NODE_TLS_REJECT_UNAUTHORIZED);
+  const { client } = setUp(t, { LOCKSTEP_TLS_CA: path("stranger/ca.crt") });
+  await assert.rejects(client.get("/ls/shop/job"), PermissionDeniedError);
+});

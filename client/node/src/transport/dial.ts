@@ -56,6 +56,8 @@ function connect({ url, address }: Target, secureContext: tls.SecureContext): ne
     // The certificate must cover this name, or else the address.
     servername: net.isIP(hostOf(url)) ? undefined : url.hostname,
     secureContext,
+    // Otherwise NODE_TLS_REJECT_UNAUTHORIZED=0, which may be meant for another service, would disclose the token.
+    rejectUnauthorized: true,
     ALPNProtocols: ["h2", "http/1.1"],
   });
 }

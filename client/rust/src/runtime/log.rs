@@ -37,7 +37,10 @@ macro_rules! log {
         // `enabled!` does not know whether the `log` crate would take the event.
         if tracing::Level::$level <= tracing::Level::INFO || tracing::enabled!(tracing::Level::$level) {
             let message = format!($($message)+);
-            $(let $field = $value;)*
+            $(
+                #[allow(clippy::redundant_locals, reason = "a field may be named after its variable")]
+                let $field = $value;
+            )*
             $crate::runtime::log::defer_event(move || {
                 tracing::event!(tracing::Level::$level, $($field,)* "{message}")
             });

@@ -59,8 +59,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// variables describe the first lock.
 ///
 /// A process can outlive the lock if it starts its own session (setsid, daemons), if it cannot be signalled
-/// (setuid), if lockstep and its supervisor are both killed, or if the machine pauses. Only fencing protects
-/// the resource in those cases.
+/// (setuid), if lockstep and its supervisor are both killed or stopped (the kernel's OOM killer can take
+/// both), or if the machine pauses. Only fencing protects the resource in those cases.
 ///
 /// Exits with the command's exit code, or 128+N if signal N killed it. Other exit codes: 69 cluster
 /// unreachable; 70 request rejected or outcome unknown; 74 cluster out of disk space;

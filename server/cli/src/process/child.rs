@@ -11,12 +11,13 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use lockstep_client::LossReason;
 use lockstep_client::clock::Time;
+use lockstep_client::{LossReason, clock};
+use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
-use rustix::process::{Pid, Signal, getpid};
+use rustix::process::{Pid, Signal, getpid, kill_process};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
@@ -34,6 +35,8 @@ use crate::output::print_stderr;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for the supervisor to connect.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the start of a command is repeated while the host is short of processes, descriptors or memory.
+const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for the client to report why a lock was lost.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -76,9 +79,29 @@ pub(crate) async fn run(
     lease: &impl Lease,
     forwarded: &mut ForwardedSignals,
 ) -> io::Result<Outcome> {
+    let started = Instant::now();
+    loop {
+        match attempt(task, lease, forwarded).await {
+            Err(error) if is_shortage(&error) && started.elapsed() < SHORTAGE_TIMEOUT => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                if clock::until(lease.safe_until()) <= task.margin {
+                    return Err(error);
+                }
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+fn is_shortage(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::AGAIN | Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+}
+
+/// Fails only if the command has not started.
+async fn attempt(task: &Task, lease: &impl Lease, forwarded: &mut ForwardedSignals) -> io::Result<Outcome> {
     let (mut supervisor, stream) = start(task).await?;
     let outcome = monitor(stream, task.margin, lease, forwarded).await;
-    supervisor.wait()?;
+    let _ = supervisor.wait();
     outcome
 }
 
@@ -140,6 +163,7 @@ async fn monitor(
     lease: &impl Lease,
     forwarded: &mut ForwardedSignals,
 ) -> io::Result<Outcome> {
+    let supervisor = socket_peercred(&stream)?.pid;
     let (reports, mut requests) = stream.into_split();
     let mut reports = BufReader::new(reports).lines();
     let lost = lease.lost();
@@ -152,6 +176,8 @@ async fn monitor(
     let mut has_yielded = false;
     let mut suspended = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
     loop {
+        // A stopped supervisor would enforce no deadline.
+        let _ = kill_process(supervisor, Signal::CONT);
         if wants_terminal && terminal.is_none() {
             terminal = Terminal::give(group);
             if terminal.is_some() {
@@ -283,9 +309,7 @@ mod tests {
     use std::path::Path;
     use std::process::Command;
     use std::sync::atomic::{AtomicU64, Ordering};
-    use std::time::Instant;
 
-    use lockstep_client::clock;
     use lockstep_local::latency::{checks_latency, latency_limit};
     use lockstep_wire::reply::EndReason;
     use tokio::sync::watch;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
 use crate::cli::{Cli, await_stderr, await_stdout, expect_exit};
 use crate::cluster::{Cluster, free_port};
@@ -439,4 +439,16 @@ fn lock_outlasts_descendants_that_the_supervisor_cannot_see() {
     prlimit(supervisor, Resource::Nofile, before).expect("restore the limit");
     cli.write("end", "");
     expect_exit(holder, 0, "");
+}
+
+#[test]
+fn stopped_supervisor_still_kills_the_command_after_a_loss() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let holder = cli.spawn(&format!("lock {NAME} -- sh -c echo $LOCKSTEP_TOKEN; exec sleep 60"));
+    let token = printed_number(&holder);
+    let supervisor = child_of(holder.id());
+    kill_process(supervisor, Signal::STOP).expect("stop the supervisor");
+    cli.ok(&format!("revoke {NAME} {token} --force"));
+    expect_exit(holder, LOST, "");
 }

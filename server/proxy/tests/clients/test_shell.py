@@ -24,8 +24,12 @@ WORK = '(trap "" TERM INT HUP; echo $LOCKSTEP_FENCE; exec sleep 100) & wait'
 
 @pytest.fixture
 def run(deployment, name):
-    def start(work, *options, ttl=5, after_name=(), exports=None, stderr=subprocess.PIPE, **variables):
-        """`work` is a shell script, or a list of arguments. `variables` lack the prefix LOCKSTEP_."""
+    def start(work, *options, ttl=5, after_name=(), exports=None, stderr=subprocess.PIPE, setup=None, **variables):
+        """`work` is a shell script, or a list of arguments. `variables` lack the prefix LOCKSTEP_.
+
+        The shell commands in `setup` first prepare the script's process, in a mount namespace of its own.
+        """
+        wrapper = ["unshare", "--mount", "bash", "-c", f'{setup}; exec "$@"', "bash"] if setup else []
         command = ["bash", "-c", work] if isinstance(work, str) else work
         defaults = {
             "PROXY": deployment.balancer,
@@ -36,7 +40,7 @@ def run(deployment, name):
         }
         environment = {f"LOCKSTEP_{key}": value for key, value in {**defaults, **variables}.items()}
         process = subprocess.Popen(
-            [SCRIPT, "--ttl", str(ttl), *options, name, *after_name, *command],
+            [*wrapper, SCRIPT, "--ttl", str(ttl), *options, name, *after_name, *command],
             env={"PATH": os.environ["PATH"], **environment, **(exports or {})},
             stdout=subprocess.PIPE,
             stderr=stderr,
@@ -441,3 +445,43 @@ def test_command_gets_the_environment_of_the_caller(deployment, run, name, expor
 
 def test_command_inherits_only_the_standard_descriptors(run):
     assert finish(run("ls /proc/$$/fd; true"), 0).split() == ["0", "1", "2"]
+
+
+@pytest.mark.parametrize(
+    "setup",
+    ['ulimit -n 2048; for fd in {3..254} {256..1100}; do eval "exec $fd< /dev/null"; done', "exec <&- >&- 2>&-"],
+    ids=["many", "none"],
+)
+def test_any_number_of_descriptors_can_be_inherited(deployment, run, name, setup):
+    assert run("sleep 3; exit 3", setup=setup).wait(30) == 3
+    assert deployment.admin.get(name).holders == []
+
+
+def test_system_cas_are_not_trusted_beside_the_configured_one(deployment, run, tmp_path):
+    subprocess.run([BINARY, "cert", "ca", "stranger", "--dir", tmp_path / "stranger"], check=True)
+    system = tmp_path / "system"
+    system.mkdir()
+    (system / "ca-certificates.crt").write_text(deployment.ca.read_text())
+    subprocess.run(["openssl", "rehash", system], check=True)
+    process = run("true", "--try", setup=f"mount --bind {system} /etc/ssl/certs", TLS_CA=tmp_path / "stranger/ca.crt")
+    assert process.wait(30) == 77
+
+
+def find_watchdog(script, work):
+    children = map(int, pathlib.Path(f"/proc/{script}/task/{script}/children").read_text().split())
+    return next(child for child in children if child != work and os.getpgid(child) == child)
+
+
+def test_work_stops_if_the_watchdog_is_killed(deployment, run, name):
+    process = run("echo $$; trap '' TERM; exec sleep 100", ttl=30)
+    os.kill(find_watchdog(process.pid, int(process.stdout.readline())), signal.SIGKILL)
+    finish(process, 76, "watchdog")
+    assert deployment.admin.get(name).holders == []
+
+
+def test_stopped_watchdog_is_continued(deployment, run, name):
+    process = run("echo $$; exec sleep 100", PROXY=deployment.proxies[1])
+    os.kill(find_watchdog(process.pid, int(process.stdout.readline())), signal.SIGSTOP)
+    with paused(deployment.processes["proxy1"]), deployment.admin.lock(name, timeout=30):
+        assert_work_has_ended(process)
+    finish(process, 76)
