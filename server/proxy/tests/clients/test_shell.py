@@ -485,3 +485,7 @@ def test_stopped_watchdog_is_continued(deployment, run, name):
     with paused(deployment.processes["proxy1"]), deployment.admin.lock(name, timeout=30):
         assert_work_has_ended(process)
     finish(process, 76)
+
+
+def test_closed_stderr_does_not_become_the_script(run):
+    assert run("readlink /proc/$$/fd/2", setup="exec 2>&-").communicate(timeout=30)[0] == "/dev/null\n"
