@@ -76,7 +76,7 @@ impl LogWriter {
                     None => self.poll()?,
                 }
             };
-            ensure!(outcome != SnapshotOutcome::NoSpace, "not enough disk space for a snapshot");
+            ensure!(outcome != SnapshotOutcome::NotStored, "not enough disk space for a snapshot");
             if is_last {
                 break;
             }

@@ -261,6 +261,9 @@ pub enum DiskError {
     Locked,
     /// The requested range extends past the end of the file.
     EndOfFile,
+    /// An existing file, or the directory, cannot be opened, with the errno. This says nothing about its
+    /// contents: the file system may be read-only, or the process may lack a descriptor.
+    CannotOpen(i32),
     /// Any other error, with its errno.
     Io(i32),
 }
@@ -273,6 +276,9 @@ impl fmt::Display for DiskError {
             DiskError::AlreadyExists => f.write_str("file already exists"),
             DiskError::Locked => f.write_str("the data directory is in use by another process"),
             DiskError::EndOfFile => f.write_str("unexpected end of file"),
+            DiskError::CannotOpen(errno) => {
+                write!(f, "cannot be opened: {}", std::io::Error::from_raw_os_error(*errno))
+            }
             // For example, "Permission denied (os error 13)".
             DiskError::Io(errno) => std::io::Error::from_raw_os_error(*errno).fmt(f),
         }

@@ -49,6 +49,7 @@ pub use error::{Damage, RecordLocation, RecoveryError};
 pub use format::format;
 pub use lockstep_wire::{RecordKind, SnapshotId};
 pub use log::{AppendError, Failure, Log};
+pub use preallocation::AllocationError;
 pub use record::{CARRIED_KINDS, LoggedRecord, Lsn, Record};
 pub use recovered::{RecoveredCells, RecoveredRecords};
 pub use recovery::{Inspection, SegmentInspection, SegmentState, inspect, lock_directory, sealed_segments};

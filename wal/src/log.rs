@@ -2,7 +2,8 @@
 //!
 //! Records become durable in append order, and `durable` advances only after the disk confirms the write. One
 //! batch is in flight at a time; records appended meanwhile go into the next batch. Disk errors are fatal.
-//! When space is low, the caller decides which requests to admit (see [`Log::is_low_on_space`]).
+//! While no segment can be allocated, the caller decides which requests to admit (see
+//! [`Log::allocation_error`]).
 //!
 //! The rest of `Log` is implemented in `catch_up`, `preallocation`, `retention`, `snapshot` and
 //! `snapshot_read`.

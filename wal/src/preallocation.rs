@@ -8,7 +8,9 @@
 //! commit path can use it without extra I/O. A segment is released only when no cell needs its entries, all
 //! carried records are durable in later segments, and a durable batch has announced a later `oldest_needed`.
 //!
-//! The driver throttles the background lane, and the caller triggers retries after ENOSPC.
+//! The driver throttles the background lane, and the caller triggers retries after an [`AllocationError`].
+
+use std::ops::Range;
 
 use lockstep_wire::mutant;
 
@@ -28,10 +30,19 @@ enum Step {
     RenameRetired(SegmentSequence),
     SyncDirectory,
     WriteHeader,
-    /// The disk is full, so remove the partly written segment.
+    /// The allocation has failed, so remove the partly written segment.
     RemoveStaging,
     RemoveRetired(SegmentSequence),
     SyncRemoval,
+}
+
+/// Why the log cannot allocate a segment. It uses its spares meanwhile, and retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AllocationError {
+    /// The disk is full.
+    NoSpace,
+    /// The data directory was deleted or moved.
+    NoDirectory,
 }
 
 /// State of the background lane.
@@ -40,7 +51,8 @@ pub(crate) struct Preallocator {
     spares: usize,
     step: Option<Step>,
     in_flight: Option<OpId>,
-    is_low_on_space: bool,
+    /// Why the last segment could not be allocated, until all spares are ready again.
+    blocked_by: Option<AllocationError>,
     should_retry: bool,
 }
 
@@ -64,19 +76,28 @@ impl Preallocator {
 }
 
 impl Log {
-    /// Whether segment allocation failed because the disk is full.
+    /// Why no segment can be allocated, if none can.
     ///
     /// In this state, the caller rejects new writes with NO_SPACE, which reserves the remaining segments for
-    /// releases and hard state. The state clears when space becomes available (see
-    /// [`Log::update_free_space`]) or segments are recycled.
+    /// releases and hard state. The state clears when a retry succeeds (see [`Log::update_free_space`]) or
+    /// segments are recycled.
+    pub fn allocation_error(&self) -> Option<AllocationError> {
+        self.preallocator.blocked_by
+    }
+
+    /// Whether segment allocation failed because the disk is full.
     pub fn is_low_on_space(&self) -> bool {
-        self.preallocator.is_low_on_space
+        self.allocation_error() == Some(AllocationError::NoSpace)
+    }
+
+    pub(crate) fn is_allocation_blocked(&self) -> bool {
+        self.allocation_error().is_some()
     }
 
     /// Reports the free disk space, which determines the snapshot interval. Also retries segment allocation
-    /// if the disk was full. Call about once per second.
+    /// if it has failed. Call about once per second.
     pub fn update_free_space(&mut self, free_bytes: u64) {
-        self.preallocator.should_retry = self.preallocator.is_low_on_space;
+        self.preallocator.should_retry = self.is_allocation_blocked();
         self.update_snapshot_interval(free_bytes);
     }
 
@@ -132,16 +153,16 @@ impl Log {
                 return None;
             }
         }
-        let may_allocate = !self.preallocator.is_low_on_space || self.preallocator.should_retry;
+        let may_allocate = !self.is_allocation_blocked() || self.preallocator.should_retry;
         (wants_spare && may_allocate && self.needs_spare_soon()).then_some(Step::CreateStaging)
     }
 
     /// Zero-filling competes with commits and is unnecessary if a segment can be recycled in time. With one
-    /// spare ready, defer the next until the tail is half full. When low on space, try immediately so that
+    /// spare ready, defer the next until the tail is half full. After a failure, try immediately so that
     /// the state clears promptly.
     fn needs_spare_soon(&self) -> bool {
         let is_half_used = self.tail.position.offset >= self.superblock.segment_bytes / 2;
-        self.preallocator.spares == 0 || is_half_used || self.preallocator.is_low_on_space
+        self.preallocator.spares == 0 || is_half_used || self.is_allocation_blocked()
     }
 
     pub(crate) fn poll_preallocation(&mut self) -> Option<DiskOp> {
@@ -206,12 +227,12 @@ impl Log {
             Step::SyncDirectory => Some(Step::WriteHeader),
             Step::WriteHeader => {
                 self.preallocator.spares += 1;
-                if self.preallocator.is_low_on_space && self.preallocator.spares == SPARE_SEGMENTS {
-                    self.preallocator.is_low_on_space = false;
+                if self.is_allocation_blocked() && self.preallocator.spares == SPARE_SEGMENTS {
+                    self.preallocator.blocked_by = None;
                     self.update_snapshot_interval(0);
                 }
                 // One segment succeeded, so try the next immediately.
-                self.preallocator.should_retry = self.preallocator.is_low_on_space;
+                self.preallocator.should_retry = self.is_allocation_blocked();
                 None
             }
             Step::RemoveRetired(_) => Some(Step::SyncRemoval),
@@ -219,18 +240,15 @@ impl Log {
         };
     }
 
-    /// ENOSPC is recoverable while allocating a segment, and so is the absence of an unused file. All other
-    /// errors are fatal.
+    /// An [`AllocationError`] is recoverable, and so is the absence of an unused file. All other errors are
+    /// fatal.
     fn on_preallocation_error(&mut self, step: Step, error: DiskError) {
         let file = match step {
-            // A deleted directory is like a full one: the log uses its spares, and retries.
-            Step::CreateStaging | Step::FillZeros { .. }
-                if matches!(error, DiskError::NoSpace | DiskError::NotFound) =>
-            {
-                self.preallocator.is_low_on_space = true;
-                self.update_snapshot_interval(0);
-                self.preallocator.step = Some(Step::RemoveStaging);
-                return;
+            Step::CreateStaging | Step::FillZeros { .. } if error == DiskError::NoSpace => {
+                return self.postpone_allocation(AllocationError::NoSpace);
+            }
+            Step::CreateStaging | Step::FillZeros { .. } if error == DiskError::NotFound => {
+                return self.postpone_allocation(AllocationError::NoDirectory);
             }
             // The file does not exist if its creation failed with ENOSPC, or the directory was emptied. The
             // log no longer needs it, and allocates a new segment if it lacks a spare.
@@ -250,6 +268,18 @@ impl Log {
             Step::SyncDirectory | Step::SyncRemoval => None,
         };
         self.fail(Failure::Disk { file, error });
+    }
+
+    fn postpone_allocation(&mut self, error: AllocationError) {
+        self.preallocator.blocked_by = Some(error);
+        self.update_snapshot_interval(0);
+        self.preallocator.step = Some(Step::RemoveStaging);
+    }
+
+    /// The segments that recovery would need, and the spares that follow them. The log renames or removes a
+    /// segment only after it has left this range.
+    pub fn segments_in_use(&self) -> Range<SegmentSequence> {
+        self.announced_oldest..self.spare_sequence()
     }
 
     /// Sequence number of the next spare. Unaffected by rotation, which advances the tail and consumes a

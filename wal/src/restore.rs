@@ -51,7 +51,7 @@ impl Log {
             match self.poll_snapshot().expect("a written chunk has an outcome").outcome {
                 SnapshotOutcome::Staged { .. } => {}
                 SnapshotOutcome::Complete => break,
-                SnapshotOutcome::NoSpace => return Err(no_space(Some(FileName::SnapshotStaging { cell }))),
+                SnapshotOutcome::NotStored => return Err(no_space(Some(FileName::SnapshotStaging { cell }))),
             }
         }
         let on_append_error = |error: AppendError| unreachable!("failed to append restore records: {error}");

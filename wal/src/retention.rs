@@ -117,7 +117,8 @@ impl Log {
     /// Adapts the snapshot interval to the free disk space.
     pub(crate) fn update_snapshot_interval(&mut self, free_bytes: u64) {
         let share = free_bytes / u64::from(self.superblock.shards) / self.superblock.segment_bytes;
-        let segments = if self.is_low_on_space() { 0 } else { snapshot_segments(self.segments() + share) };
+        let segments =
+            if self.is_allocation_blocked() { 0 } else { snapshot_segments(self.segments() + share) };
         self.catalog.set_snapshot_segments(segments);
     }
 

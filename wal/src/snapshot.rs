@@ -31,7 +31,7 @@ pub enum SnapshotOutcome {
     Complete,
     /// The disk is full, or someone has deleted the file or its directory. No partial file remains, and the
     /// caller may start over.
-    NoSpace,
+    NotStored,
 }
 
 /// A progress event from [`Log::poll_snapshot`].
@@ -402,7 +402,7 @@ impl Log {
             }
             Step::RemoveStaging => {
                 snapshots.writers.remove(&cell);
-                snapshots.finished.push_back(SnapshotDone { cell, id, outcome: SnapshotOutcome::NoSpace });
+                snapshots.finished.push_back(SnapshotDone { cell, id, outcome: SnapshotOutcome::NotStored });
             }
         }
     }

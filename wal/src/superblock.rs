@@ -7,7 +7,7 @@ use lockstep_wire::limit::CELLS_MAX;
 use lockstep_wire::{CellSet, ClusterId, Incarnation, NodeId, Placement};
 
 use crate::bytes::{array, checksum_excluding, get_u16, get_u32, get_u64, put};
-use crate::disk::{FileName, SegmentSequence, ShardId, StorageRead};
+use crate::disk::{DiskError, FileName, SegmentSequence, ShardId, StorageRead};
 use crate::error::RecoveryError;
 use crate::layout::{
     BLOCK_BYTES, FORMAT_VERSION, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SEGMENT_MAGIC, SUPERBLOCK_COPIES,
@@ -98,9 +98,13 @@ impl Superblock {
             if offset + BLOCK_BYTES as u64 > len {
                 continue;
             }
-            // Treat an unreadable copy as damaged.
-            if storage.read(file, offset, &mut block).is_ok() {
-                *copy = Superblock::decode(&block)?;
+            match storage.read(file, offset, &mut block) {
+                Ok(()) => *copy = Superblock::decode(&block)?,
+                Err(error @ (DiskError::CannotOpen(_) | DiskError::NotFound)) => {
+                    return Err(RecoveryError::Disk { file: Some(file), error });
+                }
+                // A copy on a bad sector is damaged.
+                Err(_) => {}
             }
         }
         Ok(copies)

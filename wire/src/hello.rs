@@ -8,14 +8,11 @@ use crate::field::{self, Detail, Field, Max};
 use crate::limit::{ADDRESS_BYTES_MAX, CREDENTIALS_BYTES_MAX, MEMBERS_MAX};
 use crate::rows::Rows;
 use crate::{
-    CellId, CellSet, ClusterId, Incarnation, Lineage, NamespaceHash, NodeId, Placement, Status, Term,
+    CellId, CellSet, ClusterId, Epoch, Incarnation, Lineage, NamespaceHash, NodeId, Placement, Status, Term,
 };
 
 /// The minimum and maximum protocol version that this build supports.
 pub const PROTOCOL: (u16, u16) = (1, 1);
-/// The detail with which a TLS port rejects a plaintext Hello.
-pub const TLS_REQUIRED: &str =
-    "plaintext on a TLS port; set --tls-ca for a client, or `[tls]` in a node's configuration";
 
 /// The role of the connecting side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +43,8 @@ structs! {
         pub shard: u16,
         /// The incarnation of the sender's data directory.
         pub incarnation: Incarnation,
+        /// The epoch of the sender's state in the frame header's cell, or 0. It only explains a rejection.
+        pub epoch: Epoch,
         /// Number of cells in the sender's cluster.
         pub cells: u16,
         /// The sender's Raft timing.

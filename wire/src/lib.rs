@@ -52,7 +52,7 @@ pub use cursor::{DecodeError, DecodeResult};
 pub use field::Field;
 pub use id::*;
 pub use level::Levels;
-pub use lineage::Lineage;
+pub use lineage::{Lineage, MIXED_RESTORE_ADVICE};
 pub use membership::{MemberChange, MemberRow, Members};
 pub use name::{
     Name, NameError, NamespaceHash, cell_of, namespace_in_cell, routing_name, validate_namespace,

@@ -229,6 +229,8 @@ structs! {
         pub leader_commit: LogIndex,
         /// Set in a response if the follower has no disk space for another log segment.
         pub is_low_on_space: bool,
+        /// Set in a response if the leader's bulk lane delivers bytes, and the follower can store them.
+        pub is_receiving: bool,
         /// Set in a response if clients would reject the follower, so it should not lead.
         pub declines_leadership: bool,
         /// [`Candidacy::NONE`], except in a response.

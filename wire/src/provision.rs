@@ -1,6 +1,6 @@
 //! The messages of a node whose data directory is empty (`docs/reference/protocol.md`, `Provision`).
 //!
-//! Such a node rejects every Hello with [`WAITING`], and then serves one Provision request.
+//! Such a node rejects every Hello with [`Status::NoData`], and then serves one Provision request.
 
 use crate::cursor::{DecodeResult, Reader};
 use crate::field::{self, Field, Max, put_detail};
@@ -12,10 +12,6 @@ use crate::{CellSet, ClusterId, NodeId, Status};
 
 /// The frame kind of a Provision request.
 pub const KIND: u16 = 0x0002;
-
-/// The detail of an empty node's Hello reply, whose status is `NO_QUORUM`.
-pub const WAITING: &str = "the node has no data and is waiting for `lockstep init` or to be added to a \
-    cluster; if the cluster has lost its data, restore a backup instead";
 
 structs! {
     /// A member that a joining node can contact.

@@ -287,7 +287,11 @@ replies! {
         position: u32,
     } = Queued,
     /// The lock was not granted within `wait_ms`.
-    TimedOut = TimedOut,
+    TimedOut {
+        /// Approximate time until the namespace's post-restore grace period ends, or 0 outside it. It is
+        /// computed when the reply is sent, so a repeated request can get another value.
+        grace_left_ms: u32,
+    } = TimedOut,
     /// The acquire was cancelled.
     Cancelled = Cancelled,
     /// The acquire was granted, but the hold has since ended. For a lease, the key has ended.

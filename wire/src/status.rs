@@ -101,7 +101,8 @@ statuses! {
     17 Invalid "INVALID" Never;
     /// Not executed: permission denied.
     18 Denied "DENIED" Never;
-    /// Not executed: out of disk space. Reads, keep-alives and releases still work.
+    /// Not executed: the disks are full, or the data directories are gone. Reads, keep-alives and releases
+    /// still work.
     19 NoSpace "NO_SPACE" Anywhere;
     /// The requested changes or snapshot are no longer retained. Restart the watch or backup.
     20 Compacted "COMPACTED" Done;
@@ -119,6 +120,8 @@ statuses! {
     26 SessionMoved "SESSION_MOVED" Never;
     /// The node does not host the cell of a Hello. The reply lists the cell's last known members.
     27 NotHosted "NOT_HOSTED" Anywhere;
+    /// The node that received a Hello has an empty data directory, and belongs to no cluster yet.
+    28 NoData "NO_DATA" Anywhere;
 }
 
 impl Status {

@@ -231,7 +231,7 @@ fn spawn(data: &Path) -> anyhow::Result<(Process, SocketAddr)> {
     let peer = free_port();
     let node =
         NodeSpec { id: NODE, data: data.to_owned(), config: data.with_extension("toml"), client, peer };
-    std::fs::write(&node.config, config(&node, std::slice::from_ref(&node), ""))?;
+    std::fs::write(&node.config, config(&node, std::slice::from_ref(&node), "cell_memory_mib = 2048"))?;
     let mut process = Process::start(["serve".as_ref(), "--config".as_ref(), node.config.as_os_str()]);
     let deadline = Instant::now() + START_TIMEOUT;
     while !process.stderr().contains(" serving ") {

@@ -86,7 +86,7 @@ impl Pending {
             EndReason::Released if is_repeat && is_release => Outcome::Released,
             EndReason::Cancelled if is_repeat && is_release => Outcome::StaleToken,
             EndReason::Expired if is_repeat && token.0 == 0 && self.call.options().is_some() => {
-                Outcome::TimedOut
+                Outcome::TimedOut { grace_left_ms: 0 }
             }
             _ => Outcome::Lost { token, reason },
         }
@@ -303,7 +303,7 @@ impl Leases {
         let outcome = match (reply, pending.phase) {
             (Reply::Rejected(rejection), _) => return self.on_rejected(id, rejection, now),
             (Reply::Granted(grant), _) => return self.on_granted(id, grant, now),
-            (Reply::TimedOut, _) => Outcome::TimedOut,
+            (&Reply::TimedOut { grace_left_ms }, _) => Outcome::TimedOut { grace_left_ms },
             (Reply::Cancelled, _) => Outcome::Lost { token: FencingToken(0), reason: EndReason::Released },
             (Reply::Lost { token, reason }, _) => pending.ended_outcome(*token, *reason),
             (Reply::StaleToken, Phase::Confirming(token)) => {

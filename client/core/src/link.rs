@@ -159,9 +159,9 @@ impl<T> Link<T> {
         self.handle_dialer_events();
     }
 
-    /// Handles a TLS error. During the handshake, it counts as a rejected Hello.
-    pub fn on_tls_failed(&mut self, connection: ConnectionId, reason: &str, now: Time) {
-        self.dialer.on_tls_failed(connection, reason, now);
+    /// Handles a TLS error. During the handshake, it counts as a Hello that was rejected with `status`.
+    pub fn on_tls_failed(&mut self, connection: ConnectionId, status: Status, reason: &str, now: Time) {
+        self.dialer.on_tls_failed(connection, status, reason, now);
         self.handle_dialer_events();
     }
 
@@ -332,6 +332,11 @@ impl<T> Link<T> {
     /// last.
     pub fn last_error(&self) -> String {
         self.dialer.last_error()
+    }
+
+    /// Returns whether one of the failures in [`Link::last_error`] is [`Status::NoData`].
+    pub fn has_found_empty_node(&self) -> bool {
+        self.dialer.has_found_empty_node()
     }
 
     /// Returns the cluster id, which is zero until it is configured or learned.

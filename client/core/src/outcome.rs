@@ -149,7 +149,10 @@ pub enum Outcome {
     /// The lease was granted or renewed.
     Leased(LeaseGrant),
     /// The lock was not granted within the wait time, which may be zero.
-    TimedOut,
+    TimedOut {
+        /// Approximate time until the namespace's post-restore grace period ends, or 0 outside it.
+        grace_left_ms: u32,
+    },
     /// The lock was granted, but the hold ended before the client learned of it. For a lease, the key has
     /// ended.
     Lost {

@@ -13,7 +13,7 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use lockstep_wire::{SessionId, mutant};
+use lockstep_wire::{SessionId, Status, mutant};
 
 pub use self::call::AcquireOptions;
 use self::call::{Body, Call, InFlight, Purpose};
@@ -123,9 +123,9 @@ impl ClientCore {
     }
 
     /// Like [`ClientCore::on_disconnected`], but a pinned client does not retry a failed TLS handshake.
-    pub fn on_tls_failed(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+    pub fn on_tls_failed(&mut self, connection: ConnectionId, status: Status, reason: &str, now: Time) {
         self.advance_time(now);
-        self.link.on_tls_failed(connection, reason, self.now);
+        self.link.on_tls_failed(connection, status, reason, self.now);
         self.on_disconnected(connection, reason, now);
     }
 
@@ -232,6 +232,11 @@ impl ClientCore {
     /// Describes why requests are not completing.
     pub fn last_error(&self) -> String {
         self.link.last_error()
+    }
+
+    /// See [`Link::has_found_empty_node`].
+    pub fn has_found_empty_node(&self) -> bool {
+        self.link.has_found_empty_node()
     }
 
     /// Returns whether a keep-alive was denied since the last call. The driver should then reload the token.

@@ -268,6 +268,8 @@ def test_invalid_arguments(client: Client) -> None:
     for call in calls:
         with pytest.raises(InvalidRequestError):
             call()
+    with pytest.raises(TypeError, match=r"must be a str, got int.*timeout=30"):
+        client.lock(NAME, 30)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="timout.*are timeout, value"):
         client.lock(NAME, timout=1)  # type: ignore[call-arg]
     assert lockstep.escape_segment("a/b") == "a%2Fb"

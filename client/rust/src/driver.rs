@@ -20,6 +20,7 @@ use lockstep_client_core::{
     Action, CallId, ClientConfig, ClientCore, Condition, ConnectionId, Event, Failure, IdMap, LossReason,
     Outcome, SessionKey, Time,
 };
+use lockstep_wire::Status;
 use lockstep_wire::reply::EndReason;
 use tokio::sync::{mpsc, oneshot};
 use tracing::field::{debug, display};
@@ -292,6 +293,8 @@ impl Driver {
             Command::Close { session, reply } => self.close(session, reply),
             Command::Watch(id, command) => self.watches.on_command(id, command, &mut self.core, now),
             Command::LastError { reply } => drop(reply.send(Ok(self.core.last_error()))),
+            #[cfg(feature = "admin")]
+            Command::HasFoundEmptyNode { reply } => drop(reply.send(Ok(self.core.has_found_empty_node()))),
             Command::AwaitDisconnect { reply } => self.disconnected = Some(reply),
             Command::TakeConnection { reply } => drop(reply.send(Ok(self.take_connection(now)))),
             Command::UseConnection(spare) => self.spare = Some(spare),
@@ -532,10 +535,15 @@ impl Driver {
         }
         let name = state.name.clone();
         match outcome {
-            Outcome::TimedOut if wait_ms == 0 => Err(Error::Busy { name, state: None }),
-            Outcome::TimedOut => {
-                Err(Error::TimedOut { name, waited: Duration::from_millis(u64::from(wait_ms)), state: None })
+            Outcome::TimedOut { grace_left_ms } if wait_ms == 0 => {
+                Err(Error::Busy { name, grace_left_ms, state: None })
             }
+            Outcome::TimedOut { grace_left_ms } => Err(Error::TimedOut {
+                name,
+                waited: Duration::from_millis(u64::from(wait_ms)),
+                grace_left_ms,
+                state: None,
+            }),
             Outcome::Lost { token, reason } => Err(Error::Lost { name, token, reason }),
             Outcome::Failed(failure) => Err(Error::from_acquire(&name, failure)),
             _ => {
@@ -556,7 +564,10 @@ fn on_socket_event(
     match event {
         SocketEvent::Connected => core.on_connected(connection, now),
         SocketEvent::Received(count) => core.on_bytes(connection, &buffer[..count], now),
-        SocketEvent::TlsFailed(reason) => core.on_tls_failed(connection, &reason, now),
+        SocketEvent::TlsFailed { reason, is_local } => {
+            let status = if is_local { Status::Unauthenticated } else { Status::Denied };
+            core.on_tls_failed(connection, status, &reason, now);
+        }
         SocketEvent::Closed(reason) => core.on_disconnected(connection, &reason, now),
     }
 }

@@ -21,10 +21,12 @@ pub enum Error {
         detail: String,
     },
     /// An acquire without a wait time found the lock taken.
-    #[error("{name} is busy{}", explain(state.as_deref()))]
+    #[error("{name} is busy{}", explain(*grace_left_ms, state.as_deref()))]
     Busy {
         /// The lock.
         name: String,
+        /// Approximate time until the namespace's post-restore grace period ends, or 0 outside it.
+        grace_left_ms: u32,
         /// The lock's state just after the attempt, unless it could not be read in time.
         state: Option<Box<LockInfo>>,
     },
@@ -37,12 +39,14 @@ pub enum Error {
         owner: String,
     },
     /// The lock was not granted within the wait time.
-    #[error("{name} was not granted within {waited:?}{}", explain(state.as_deref()))]
+    #[error("{name} was not granted within {waited:?}{}", explain(*grace_left_ms, state.as_deref()))]
     TimedOut {
         /// The lock.
         name: String,
         /// The wait time.
         waited: Duration,
+        /// Approximate time until the namespace's post-restore grace period ends, or 0 outside it.
+        grace_left_ms: u32,
         /// The lock's state just after the attempt, unless it could not be read in time.
         state: Option<Box<LockInfo>>,
     },
@@ -138,10 +142,10 @@ pub enum Error {
         /// The next step, by the client or the caller.
         advice: &'static str,
     },
-    /// The cell's disks are full.
+    /// The cell cannot store more, because its disks are full or its data directories are gone.
     #[error(
-        "{operation}: the cluster's disks are full; not executed. Existing locks remain held and can be \
-         released. Retry after freeing disk space (see `lockstep status`)"
+        "{operation}: the cluster's disks are full, or its data directories are gone; not executed. Existing \
+         locks remain held and can be released. Retry after the repair (see `lockstep status`)"
     )]
     NoSpace {
         /// The attempted operation.
@@ -155,6 +159,15 @@ pub enum Error {
         operation: String,
         /// The node, with the cell's last known members.
         node: Box<NodeInfo>,
+    },
+    /// Like [`Error::Unavailable`], for a status query that has found a node with an empty data directory.
+    #[error("{operation}: cluster unavailable ({last_error}); not executed, safe to retry")]
+    #[doc(hidden)]
+    NoData {
+        /// The attempted operation.
+        operation: String,
+        /// The latest failure at each endpoint.
+        last_error: String,
     },
     /// This client has too many pending calls.
     #[error("{operation}: too many pending calls in this client; not executed, retry after some complete")]
@@ -258,10 +271,7 @@ pub fn format_label(client_id: &str) -> String {
 /// Describes why a lock is unavailable, such as `held by db1/77 (5m 3s left)`. Returns `None` if it is free.
 pub fn describe_obstacle(lock: &LockInfo) -> Option<String> {
     if lock.grace_left_ms > 0 {
-        return Some(format!(
-            "the namespace is in its post-restore grace period ({})",
-            format_left(lock.grace_left_ms)
-        ));
+        return Some(describe_grace_period(lock.grace_left_ms));
     }
     let Some(holder) = lock.holders.first() else {
         return Some(format!(
@@ -291,7 +301,14 @@ pub fn format_left(ms: u32) -> String {
     }
 }
 
-fn explain(state: Option<&LockInfo>) -> String {
+fn describe_grace_period(left_ms: u32) -> String {
+    format!("the namespace is in its post-restore grace period ({})", format_left(left_ms))
+}
+
+fn explain(grace_left_ms: u32, state: Option<&LockInfo>) -> String {
+    if grace_left_ms > 0 {
+        return after_colon(&describe_grace_period(grace_left_ms));
+    }
     after_colon(&state.and_then(describe_obstacle).unwrap_or_default())
 }
 
@@ -359,6 +376,7 @@ impl Error {
         match self {
             Error::Busy { .. } | Error::OwnerWaiting { .. } | Error::TimedOut { .. } => ErrorKind::Busy,
             Error::Unavailable { .. }
+            | Error::NoData { .. }
             | Error::NoSpace { .. }
             | Error::Backlog { .. }
             | Error::Moved { .. } => ErrorKind::Unavailable,

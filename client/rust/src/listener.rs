@@ -99,7 +99,7 @@ impl Drop for AcquireTimer<'_> {
     fn drop(&mut self) {
         if let Some(reporter) = self.reporter {
             let waited = reporter.elapsed(self.started_at);
-            let error = Error::TimedOut { name: self.name.to_owned(), waited, state: None };
+            let error = Error::TimedOut { name: self.name.to_owned(), waited, grace_left_ms: 0, state: None };
             reporter.report(|it| it.on_acquire(self.name, waited, Some(&error)));
         }
     }

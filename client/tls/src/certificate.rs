@@ -44,7 +44,9 @@ impl FromStr for Fingerprint {
     fn from_str(text: &str) -> Result<Fingerprint, Error> {
         let is_hash = |hex: &&str| hex.len() == 64 && hex.bytes().all(|digit| digit.is_ascii_hexdigit());
         let hex = text.strip_prefix(FINGERPRINT_PREFIX).filter(is_hash).ok_or_else(|| {
-            Error(format!("expected {FINGERPRINT_PREFIX}<64 hex digits>, as printed by `lockstep cert show`"))
+            Error::Invalid(format!(
+                "expected {FINGERPRINT_PREFIX}<64 hex digits>, as printed by `lockstep cert show`"
+            ))
         })?;
         let byte = |index: usize| u8::from_str_radix(&hex[2 * index..][..2], 16).expect("two hex digits");
         Ok(Fingerprint(std::array::from_fn(byte)))
@@ -87,7 +89,7 @@ impl Certificate {
 
     /// An error completes a sentence that starts with "the certificate".
     pub(crate) fn parse(der: &[u8]) -> Result<Certificate, Error> {
-        let malformed = |error: &dyn fmt::Display| Error(format!("is malformed: {error}"));
+        let malformed = |error: &dyn fmt::Display| Error::Invalid(format!("is malformed: {error}"));
         let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(|error| malformed(&error))?;
         let common_name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let mut certificate = Certificate {

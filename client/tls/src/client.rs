@@ -105,7 +105,7 @@ impl ClientOptions {
 
     fn read_ca(&self) -> Result<PemFile, Error> {
         let Some(ca) = &self.ca else {
-            return Err(Error("TLS needs a CA bundle (--tls-ca or LOCKSTEP_TLS_CA)".to_owned()));
+            return Err(Error::Invalid("TLS needs a CA bundle (--tls-ca or LOCKSTEP_TLS_CA)".to_owned()));
         };
         PemFile::read(ca)
     }
@@ -114,7 +114,7 @@ impl ClientOptions {
         match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => Ok(Some((PemFile::read(cert)?, PemFile::read(key)?))),
             (None, None) => Ok(None),
-            _ => Err(Error("the TLS certificate and key must be set together".to_owned())),
+            _ => Err(Error::Invalid("the TLS certificate and key must be set together".to_owned())),
         }
     }
 
@@ -219,7 +219,7 @@ impl ClientTls {
     #[doc(hidden)]
     pub fn connect(&self, endpoint: &str) -> Result<ClientConnection, Error> {
         ClientConnection::new(self.config(), self.server_name(endpoint)?)
-            .map_err(|error| Error(describe(&error)))
+            .map_err(|error| Error::Invalid(describe(&error)))
     }
 }
 
@@ -230,5 +230,5 @@ pub(crate) fn host_of(endpoint: &str) -> &str {
 
 pub(crate) fn parse_host(host: &str) -> Result<ServerName<'static>, Error> {
     ServerName::try_from(host.to_owned())
-        .map_err(|_| Error(format!("{host:?} is not a DNS name or IP address")))
+        .map_err(|_| Error::Invalid(format!("{host:?} is not a DNS name or IP address")))
 }

@@ -4,28 +4,36 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
-use lockstep_wire::hello::TLS_REQUIRED;
 use rustls::{AlertDescription, CertificateError, InvalidMessage, PeerIncompatible};
 use x509_parser::asn1_rs::{FromDer, Oid};
 use x509_parser::objects::{oid_registry, oid2sn};
 
 use crate::format_time;
 
-const CERTIFICATE_REQUIRED: &str = "the server requires a client certificate; set a TLS certificate and key";
-const CERTIFICATE_REJECTED: &str = "the remote end rejected the local certificate";
-pub(crate) const OTHER_CLUSTER: &str = "but the local certificate or TLS cluster name is for";
 pub(crate) const SUPPORTED_KEYS: &str = "ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 const SUPPORTED_SIGNATURES: &str =
     "ECDSA with SHA-256 or SHA-384, Ed25519, or RSA with SHA-256, SHA-384 or SHA-512";
 
 /// An invalid TLS option, file or certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Error(pub(crate) String);
+#[non_exhaustive]
+pub enum Error {
+    /// A certificate names another cluster than the local settings do.
+    #[error("belongs to cluster {found:?}, but the local certificate or TLS cluster name is for {own:?}")]
+    OtherCluster {
+        /// The cluster name in the certificate.
+        found: String,
+        /// The local cluster name.
+        own: String,
+    },
+    /// Any other problem, with its description.
+    #[error("{0}")]
+    Invalid(String),
+}
 
 impl Error {
     pub(crate) fn file(path: &Path, reason: impl Display) -> Error {
-        Error(format!("{}: {reason}", path.display()))
+        Error::Invalid(format!("{}: {reason}", path.display()))
     }
 }
 
@@ -56,11 +64,17 @@ pub fn describe_io(error: &io::Error) -> Option<String> {
     error.get_ref()?.downcast_ref().map(describe)
 }
 
-/// Whether a failed handshake's description blames this end's credentials rather than the remote end.
-pub fn blames_local_credentials(description: &str) -> bool {
-    [TLS_REQUIRED, CERTIFICATE_REQUIRED, CERTIFICATE_REJECTED, OTHER_CLUSTER]
-        .iter()
-        .any(|cause| description.contains(cause))
+/// Whether an error from a TLS stream blames this end's credentials rather than the remote end.
+pub fn blames_local_credentials(error: &io::Error) -> bool {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::AlertReceived(alert)) => {
+            *alert == AlertDescription::CertificateRequired || certificate_rejection(*alert).is_some()
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) => {
+            matches!(other.0.downcast_ref(), Some(Error::OtherCluster { .. }))
+        }
+        _ => false,
+    }
 }
 
 /// Completes a sentence that starts with "the certificate".
@@ -112,8 +126,18 @@ fn algorithm_name(der: &[u8]) -> String {
 }
 
 fn describe_alert(alert: AlertDescription) -> String {
-    let reason = match alert {
-        AlertDescription::CertificateRequired => return CERTIFICATE_REQUIRED.to_owned(),
+    if alert == AlertDescription::CertificateRequired {
+        return "the server requires a client certificate; set a TLS certificate and key".to_owned();
+    }
+    match certificate_rejection(alert) {
+        Some(reason) => format!("the remote end rejected the local certificate: {reason}"),
+        None => format!("the remote end sent the alert {alert:?}"),
+    }
+}
+
+/// Returns why the remote end has rejected the local certificate, if the alert says so.
+fn certificate_rejection(alert: AlertDescription) -> Option<&'static str> {
+    Some(match alert {
         AlertDescription::CertificateExpired => "it has expired or is not valid yet",
         AlertDescription::UnknownCA => "it is not signed by a trusted CA",
         AlertDescription::DecryptError => {
@@ -127,7 +151,6 @@ fn describe_alert(alert: AlertDescription) -> String {
         }
         AlertDescription::UnsupportedCertificate => "it has the wrong extended key usage",
         AlertDescription::BadCertificate => "it is malformed or does not cover the host name",
-        other => return format!("the remote end sent the alert {other:?}"),
-    };
-    format!("{CERTIFICATE_REJECTED}: {reason}")
+        _ => return None,
+    })
 }

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use lockstep_wire::frame::{self, Assembler, Header};
-use lockstep_wire::hello::TLS_REQUIRED;
 use lockstep_wire::hello::{HelloReply, PROTOCOL, Timing};
 use lockstep_wire::limit::FIRST_FRAME_BYTES_MAX;
 use lockstep_wire::request::kind;
@@ -19,6 +18,8 @@ use crate::{Certificate, Channel, ChannelError, ServerState, describe};
 /// Input allowed before the first frame is complete: a certificate chain plus one full record.
 const INPUT_BYTES_MAX: usize = 32 * 1024;
 const TLS_DISABLED: &str = "TLS on a plaintext port; this node has no [tls] configuration";
+const TLS_REQUIRED: &str =
+    "plaintext on a TLS port; set --tls-ca for a client, or `[tls]` in a node's configuration";
 
 /// An accepted connection that has not sent a complete frame yet.
 #[derive(Debug)]
@@ -73,7 +74,7 @@ impl Inbound {
             Ok(None) => return Err(ChannelError::Failed("TLS: the handshake exceeds 32 KiB".to_owned())),
         };
         if self.tls.is_some() && self.channel.is_none() {
-            return Err(reject(header, TLS_REQUIRED, output));
+            return Err(reject(header, Status::Unauthenticated, TLS_REQUIRED, output));
         }
         Ok(true)
     }
@@ -85,7 +86,9 @@ impl Inbound {
         if !matches!(self.plaintext[..], [0x16, 3, 1..=4, ..]) {
             return Ok(());
         }
-        let Some(tls) = &self.tls else { return Err(reject(None, TLS_DISABLED, output)) };
+        let Some(tls) = &self.tls else {
+            return Err(reject(None, Status::Unsupported, TLS_DISABLED, output));
+        };
         let config = if self.is_peer_port { &tls.peer_port } else { &tls.client_port };
         let connection = ServerConnection::new(Arc::clone(config))
             .map_err(|error| ChannelError::Failed(describe(&error)))?;
@@ -106,9 +109,9 @@ impl Inbound {
     }
 }
 
-fn reject(request: Option<Header>, detail: &str, output: &mut Vec<u8>) -> ChannelError {
+fn reject(request: Option<Header>, status: Status, detail: &str, output: &mut Vec<u8>) -> ChannelError {
     let reply = HelloReply {
-        status: Status::Unsupported,
+        status,
         detail,
         protocol: PROTOCOL.1,
         node: NodeId(0),

@@ -108,7 +108,7 @@ pub fn create_ca(directory: &Path, cluster: &str, valid_for: Duration) -> Result
 pub fn issue(ca_directory: &Path, subject: &Subject<'_>, directory: &Path) -> Result<Paths, Error> {
     check_name(subject.name)?;
     if subject.name.eq_ignore_ascii_case("ca") {
-        return Err(Error("the name `ca` is reserved for the CA's files".to_owned()));
+        return Err(Error::Invalid("the name `ca` is reserved for the CA's files".to_owned()));
     }
     let ca_paths = Paths::new(ca_directory, "ca");
     let ca_file = PemFile::read(&ca_paths.cert)?;
@@ -149,7 +149,7 @@ fn params(name: &str, uri: &str, hosts: &[String], valid_for: Duration) -> Resul
 
 fn check_name(name: &str) -> Result<(), Error> {
     if name.len() > NAME_BYTES_MAX {
-        return Err(Error(format!(
+        return Err(Error::Invalid(format!(
             "the name must be at most {NAME_BYTES_MAX} bytes, got {} bytes",
             name.len()
         )));
@@ -157,7 +157,7 @@ fn check_name(name: &str) -> Result<(), Error> {
     let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     is_valid.then_some(()).ok_or_else(|| {
-        Error(format!(
+        Error::Invalid(format!(
             "invalid name {name:?}: use letters, digits, `.`, `_` and `-`, starting with a letter or digit"
         ))
     })
@@ -165,6 +165,6 @@ fn check_name(name: &str) -> Result<(), Error> {
 
 impl From<rcgen::Error> for Error {
     fn from(error: rcgen::Error) -> Error {
-        Error(format!("cannot create the certificate: {error}"))
+        Error::Invalid(format!("cannot create the certificate: {error}"))
     }
 }

@@ -5,7 +5,6 @@
 
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole};
 
-use crate::error::OTHER_CLUSTER;
 use crate::{Certificate, Error};
 
 pub(crate) const SCHEME: &str = "lockstep://";
@@ -54,17 +53,19 @@ impl Roles {
         let (role, name) = match certificate.role_uris().collect::<Vec<_>>()[..] {
             [] => self.match_patterns(certificate)?,
             [uri] => self.parse_uri(uri)?,
-            _ => return Err(Error(format!("has more than one {SCHEME} URI"))),
+            _ => return Err(Error::Invalid(format!("has more than one {SCHEME} URI"))),
         };
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(Error(format!("needs a name of 1 to {NAME_BYTES_MAX} visible ASCII characters")));
+            return Err(Error::Invalid(format!(
+                "needs a name of 1 to {NAME_BYTES_MAX} visible ASCII characters"
+            )));
         }
         Ok(CertificateIdentity { role, name: name.to_owned(), key: certificate.fingerprint.prefix() })
     }
 
     fn parse_uri<'c>(&self, uri: &'c str) -> Result<(CertificateRole, &'c str), Error> {
         let malformed =
-            || Error(format!("has a URI that is not {SCHEME}<cluster>/<node|proxy|client>/<name>"));
+            || Error::Invalid(format!("has a URI that is not {SCHEME}<cluster>/<node|proxy|client>/<name>"));
         let [cluster, role, name] = uri.split('/').collect::<Vec<_>>()[..] else { return Err(malformed()) };
         let role = ROLES.into_iter().find(|known| role_name(*known) == role).ok_or_else(malformed)?;
         self.check_cluster(cluster).map(|()| (role, name))
@@ -73,11 +74,11 @@ impl Roles {
     pub(crate) fn check_cluster(&self, cluster: &str) -> Result<(), Error> {
         match &self.cluster {
             ClusterName::Exactly(own) if own != cluster => {
-                Err(Error(format!("belongs to cluster {cluster:?}, {OTHER_CLUSTER} {own:?}")))
+                Err(Error::OtherCluster { found: cluster.to_owned(), own: own.clone() })
             }
-            ClusterName::Unnamed => {
-                Err(Error(format!("belongs to cluster {cluster:?}, but no TLS cluster name is configured")))
-            }
+            ClusterName::Unnamed => Err(Error::Invalid(format!(
+                "belongs to cluster {cluster:?}, but no TLS cluster name is configured"
+            ))),
             ClusterName::Exactly(_) | ClusterName::Any => Ok(()),
         }
     }
@@ -94,10 +95,12 @@ impl Roles {
         });
         match (found.next(), found.next()) {
             (Some(only), None) => Ok(only),
-            (Some((one, _)), Some((other, _))) => {
-                Err(Error(format!("matches both the {} and the {} names", role_name(one), role_name(other))))
-            }
-            (None, _) => Err(Error(format!(
+            (Some((one, _)), Some((other, _))) => Err(Error::Invalid(format!(
+                "matches both the {} and the {} names",
+                role_name(one),
+                role_name(other)
+            ))),
+            (None, _) => Err(Error::Invalid(format!(
                 "has no role: it has no {SCHEME} URI, and no configured name pattern matches {names:?}"
             ))),
         }

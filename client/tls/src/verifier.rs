@@ -125,7 +125,7 @@ impl Verifier {
             let role = role_name(identity.role);
             let name = identity.name;
             let required = role_name(required);
-            return Err(reject(Error(format!(
+            return Err(reject(Error::Invalid(format!(
                 "belongs to {role} {name}, but the {required} role is required"
             ))));
         }

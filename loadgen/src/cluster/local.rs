@@ -232,6 +232,9 @@ fn disk_of(directory: &TempDir) -> String {
     directory.path().parent().unwrap_or(directory.path()).display().to_string()
 }
 
+/// The default quota depends on the host's memory, on which a profile's result must not depend.
+const NODE_CONFIG: &str = "cell_memory_mib = 2048";
+
 /// Formats the first nodes of a cluster. The generator switches to its credentials.
 pub(crate) fn format(
     directory: TempDir,
@@ -241,7 +244,7 @@ pub(crate) fn format(
 ) -> anyhow::Result<Cluster> {
     let disk = disk_of(&directory);
     let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
-    Cluster::try_format_at(directory, &addresses, layout, segment_mib, "")
+    Cluster::try_format_at(directory, &addresses, layout, segment_mib, NODE_CONFIG)
         .map(credentials::use_local)
         .with_context(|| format!("failed to format a cluster in {disk}"))
 }

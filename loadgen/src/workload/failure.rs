@@ -5,7 +5,7 @@ use lockstep_client_core::{Failure, Outcome};
 /// Returns the label and the detail message of a failure.
 pub(super) fn describe(outcome: &Outcome) -> (&'static str, String) {
     match outcome {
-        Outcome::TimedOut => ("TIMED_OUT", String::new()),
+        Outcome::TimedOut { .. } => ("TIMED_OUT", String::new()),
         Outcome::Lost { reason, .. } => ("LOST", reason.name().to_owned()),
         Outcome::StaleToken => ("STALE_TOKEN", String::new()),
         Outcome::Failed(Failure::Invalid { detail }) => ("INVALID", detail.clone()),

@@ -19,6 +19,8 @@ pub const CORRUPT: u8 = 65;
 pub const NO_CLUSTER: u8 = 69;
 /// A request was rejected or its outcome is unknown, or the server failed and may be restarted.
 pub const FAILED: u8 = 70;
+/// `snapshot save`: the backup location shows that the cluster was rolled back.
+pub const ROLLED_BACK: u8 = 73;
 /// The cluster is out of disk space.
 pub const NO_SPACE: u8 = 74;
 /// The lock was not acquired within the allowed wait.
@@ -41,7 +43,9 @@ pub fn exit_code(error: &Error) -> u8 {
         Error::Busy { .. } | Error::TimedOut { .. } => NOT_ACQUIRED,
         Error::NoSpace { .. } => NO_SPACE,
         Error::Rejected { status: Status::Denied | Status::Unauthenticated, .. } => DENIED,
-        Error::Unavailable { .. } | Error::SessionEnded { reason: LossReason::Unconfirmed, .. } => NO_CLUSTER,
+        Error::Unavailable { .. }
+        | Error::NoData { .. }
+        | Error::SessionEnded { reason: LossReason::Unconfirmed, .. } => NO_CLUSTER,
         // Never `LOST`: a waiter holds no lock, and no command ran.
         _ => FAILED,
     }

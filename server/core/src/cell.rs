@@ -233,7 +233,10 @@ impl Cell {
                 self.watches.on_writable(connection);
             }
             Input::TlsWarning(text) => text.clone_into(&mut self.health.tls_warning),
-            Input::BackupWarning(text) => text.clone_into(&mut self.health.backup_warning),
+            Input::BackupWarning { text, is_rolled_back } => {
+                text.clone_into(&mut self.health.backup_warning);
+                self.health.is_rolled_back = is_rolled_back;
+            }
             Input::DirectoryLost => self.health.is_directory_lost = true,
             Input::DuplicateNode { node } => self.health.duplicate_node = node,
             Input::WallClock { ms } => self.wall_clock = Some(WallClock { read_at: now, unix_ms: ms }),

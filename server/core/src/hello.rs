@@ -9,7 +9,9 @@ use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, HelloReply, PROTOCOL, PeerIdentity, Role, Timing};
 use lockstep_wire::limit::{FIRST_FRAME_BYTES_MAX, MEMBERS_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::request::kind;
-use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, Incarnation, NodeId, Placement, Rows, Status};
+use lockstep_wire::{
+    CellId, CellSet, ClusterId, Correlation, Epoch, Incarnation, NodeId, Placement, Rows, Status,
+};
 
 use crate::cell::Cell;
 pub use crate::cell::HelloRejection;
@@ -46,10 +48,10 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// How the local `shard` introduces itself to node `to`.
-    pub fn to_peer(&self, shard: u16, to: NodeId) -> PeerIdentity {
+    /// How the local `shard` introduces itself to node `to`, for a cell whose state has this `epoch`.
+    pub fn to_peer(&self, shard: u16, to: NodeId, epoch: Epoch) -> PeerIdentity {
         let Identity { node, incarnation, cells, timing, .. } = *self;
-        PeerIdentity { node, to, shard, incarnation, cells, timing }
+        PeerIdentity { node, to, shard, incarnation, epoch, cells, timing }
     }
 }
 
@@ -94,13 +96,14 @@ pub fn route(placement: Placement, cells: u16, mut bytes: &[u8]) -> u16 {
 /// Returns an error message if any of `cells` knows for certain that `node` has a different incarnation.
 ///
 /// One cell suffices because node ids are cluster-wide. A connection is checked only against the cells of the
-/// shard that it serves.
+/// shard that it serves. `epoch` is that of the node's state, or 0 if it is unknown.
 pub fn incarnation_conflict<'c>(
     cells: impl IntoIterator<Item = &'c Cell>,
     node: NodeId,
     incarnation: Incarnation,
+    epoch: Epoch,
 ) -> Option<String> {
-    cells.into_iter().find_map(|cell| cell.incarnation_conflict(node, incarnation))
+    cells.into_iter().find_map(|cell| cell.incarnation_conflict(node, incarnation, epoch))
 }
 
 /// Encodes the Hello that opens a connection to the shard of a peer that runs `cell`.
@@ -205,7 +208,7 @@ pub fn validate_reply<'c>(
             reply.node
         ));
     }
-    incarnation_conflict(cells, node, reply.incarnation).map_or(Ok(()), Err)
+    incarnation_conflict(cells, node, reply.incarnation, reply.lineage.epoch).map_or(Ok(()), Err)
 }
 
 /// Validates the Hello of an incoming connection.
@@ -273,7 +276,7 @@ pub fn accept<'c>(
         },
         (Role::PeerControl(peer) | Role::PeerBulk(peer) | Role::PeerStreams(peer), Port::Peer) => {
             match peer_mismatch(local, &peer)
-                .or_else(|| incarnation_conflict(cells, peer.node, peer.incarnation))
+                .or_else(|| incarnation_conflict(cells, peer.node, peer.incarnation, peer.epoch))
             {
                 Some(detail) => reject(Status::Denied, detail),
                 None => Ok(Accepted::Peer { node: peer.node, incarnation: peer.incarnation }),
@@ -339,6 +342,7 @@ mod tests {
 
     fn identity(node: u16, to: u16, shard: u16) -> PeerIdentity {
         PeerIdentity {
+            epoch: Epoch(0),
             node: NodeId(node),
             to: NodeId(to),
             shard,

@@ -162,8 +162,13 @@ pub enum Input<'a> {
     DenyList(&'a [KeyPrefix]),
     /// The node's certificate problems changed. Empty if there are none. Used for status reports.
     TlsWarning(&'a str),
-    /// Why the node's last scheduled backup failed, or empty. Used for status reports.
-    BackupWarning(&'a str),
+    /// The result of the node's scheduled backups changed. Used for status reports.
+    BackupWarning {
+        /// Why they fail, or empty.
+        text: &'a str,
+        /// Whether the reason is a rollback of the cluster.
+        is_rolled_back: bool,
+    },
     /// The node's data directory was emptied or moved. Used for status reports.
     DirectoryLost,
     /// Begin a graceful shutdown: transfer leadership and reject new work.

@@ -12,6 +12,7 @@ pub mod hello;
 mod input;
 pub mod limits;
 mod members;
+pub mod memory;
 pub mod planner;
 pub mod provision;
 mod quota;

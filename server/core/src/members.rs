@@ -199,7 +199,7 @@ impl fmt::Display for MembershipError {
             }
             MembershipError::Unreachable(node) => write!(f, "node {node} is unreachable; start it first"),
             MembershipError::Stalled(node) => {
-                write!(f, "node {node} is stalled; check its disk and the peer network")
+                write!(f, "node {node} is stalled or still catching up; `lockstep members` shows which")
             }
             MembershipError::LogConflict(node) => {
                 write!(f, "node {node} reports a log conflict. {LOG_CONFLICT_ADVICE}")
@@ -210,7 +210,7 @@ impl fmt::Display for MembershipError {
             MembershipError::NoMajority { reachable, voters } => write!(
                 f,
                 "the cell would lose quorum: only {reachable} of {voters} voters would be reachable \
-                 and not stalled; start or repair the others, or add and promote new nodes first"
+                 and storing entries; start or repair the others, or add and promote new nodes first"
             ),
             MembershipError::UnsupportedLevel { node, levels, level } => write!(
                 f,

@@ -104,7 +104,7 @@ impl Peers {
         match self.describe_stranger(assignment.cluster) {
             Some(text) => Err((Status::Invalid, text)),
             None if listened_ms < LISTEN_MS => {
-                Err((Status::Overloaded, "the node is still listening for the peers of an earlier cluster"))
+                Err((Status::Overloaded, "the node has just started, and can be initialized after 5 s"))
             }
             None => Ok(()),
         }

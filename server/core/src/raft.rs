@@ -267,6 +267,8 @@ pub struct Raft {
     commit_watchdog: Watchdog,
     heartbeat_gap: HeartbeatGap,
     is_disk_stalled: bool,
+    /// When the leader's bulk lane last delivered bytes to this shard, for any cell.
+    bulk_received_at: Option<Time>,
 
     leadership: Leadership,
     stop: Option<transfer::Stop>,
@@ -357,6 +359,7 @@ impl Raft {
             commit_watchdog: Watchdog::default(),
             heartbeat_gap: HeartbeatGap::default(),
             is_disk_stalled: false,
+            bulk_received_at: None,
             leadership: Leadership {
                 rounds: Rounds::new(config.round_interval),
                 heartbeat_at: Time::NEVER,

@@ -141,7 +141,7 @@ groups:
         expr: lockstep_data_directory_lost == 1
         labels: {severity: critical}
         annotations:
-          summary: "The data directory of {{ $labels.instance }} was emptied or moved. Do not restart the node."
+          summary: "The data directory of {{ $labels.instance }} was emptied or moved, or has lost a file. Do not restart the node."
           runbook_url: docs/ops/runbook.md#a-data-directory-was-emptied
 
   - name: lockstep-performance

@@ -8,7 +8,6 @@ use lockstep_client::Error;
 use lockstep_client::admin::{MemberInfo, StatusInfo};
 use lockstep_client::internal::format_left;
 use lockstep_wire::diagnosis::Fullness;
-use lockstep_wire::provision::WAITING;
 use lockstep_wire::stream::describe_lost_probe;
 use lockstep_wire::{CellId, LOG_CONFLICT_ADVICE, NodeId, Quarantine};
 use serde_json::{Value, json};
@@ -17,10 +16,12 @@ use tokio::time::{Instant, timeout_at};
 use crate::activity::CellActivity;
 use crate::cluster::{CONCURRENT_CELLS_MAX, Cluster, query_cells};
 use crate::status::nodes::Node;
+use crate::status::restore::{MixedRestore, describe_initial_states};
 use crate::status::{self, StatusReplies};
 use crate::text::{format_cells, pluralize};
 
 const WAITING_FOR_INIT: &str = "waiting for init";
+const PARTLY_RESTORED: &str = "partly restored";
 const NEARLY_FULL: &str = "cell nearly full";
 
 /// The next step for a group whose members are empty, for `health` and for their own logs.
@@ -92,8 +93,9 @@ pub struct Health {
 
 impl Health {
     /// Builds the result for a cluster in which no endpoint responded.
-    pub fn unreachable(endpoints: &[String], last_error: &str) -> Health {
-        let (kind, text) = if last_error.contains(WAITING) {
+    pub fn unreachable(endpoints: &[String], error: &Error) -> Health {
+        let last_error = status::error_cause(error);
+        let (kind, text) = if matches!(error, Error::NoData { .. }) {
             (
                 WAITING_FOR_INIT,
                 format!(
@@ -310,6 +312,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
         for mut finding in cell_findings.0 {
             let is_same = |other: &&mut Finding| other.kind == finding.kind && other.text == finding.text;
             match findings.iter_mut().find(is_same) {
+                Some(other) if other.cells.contains(cell) => {}
                 Some(other) => other.cells.push(*cell),
                 None => {
                     finding.cells.push(*cell);
@@ -343,7 +346,9 @@ impl CellFindings {
     /// Reports why the cell has no leader and which members are unreachable.
     fn check_leaderless(&mut self, members: &StatusReplies) {
         if !members.is_empty()
-            && members.values().all(|reply| matches!(reply, Err(Error::Unavailable { .. })))
+            && members
+                .values()
+                .all(|reply| matches!(reply, Err(Error::Unavailable { .. } | Error::NoData { .. })))
         {
             let empty = members.iter().filter(|(_, reply)| is_empty_node(reply));
             let empty: Vec<&str> = empty.map(|(address, _)| address.as_str()).collect();
@@ -366,6 +371,12 @@ impl CellFindings {
                 "only nodes waiting to join responded; include a member in --endpoints, or add the \
                  node with `lockstep members add HOST:PORT`",
             );
+        }
+        if let Some(mixed) = MixedRestore::find(members) {
+            return self.unavailable(PARTLY_RESTORED, mixed.describe());
+        }
+        if let Some(text) = describe_initial_states(members) {
+            return self.unavailable("initial states differ", text);
         }
         if status::is_none_bootstrapped(members) && members.values().any(is_empty_node) {
             if members.values().flatten().any(|status| status.lineage.epoch.0 > 0) {
@@ -418,7 +429,7 @@ impl CellFindings {
         let is_healthy = |member: &MemberInfo| {
             let is_disk_stalled =
                 reply_from(members, member.node).is_some_and(|status| status.is_disk_stalled);
-            has_space(member.node) && !member.is_stalled && !is_disk_stalled
+            has_space(member.node) && !member.is_stalled && !member.is_catching_up && !is_disk_stalled
         };
         let healthy = reachable.iter().filter(|member| is_healthy(member)).count();
         let reachable = reachable.len();
@@ -432,8 +443,8 @@ impl CellFindings {
             self.unavailable("no quorum", text);
         } else if usable < majority {
             let text = format!(
-                "only {usable} of {voters} voters are reachable and have disk space; new sessions and \
-                 acquires are rejected until space is freed"
+                "only {usable} of {voters} voters are reachable and can extend their WAL; new sessions \
+                 and acquires are rejected until the others can"
             );
             self.unavailable("no quorum with disk space", text);
         } else if leader.is_commit_stalled {
@@ -495,12 +506,15 @@ impl CellFindings {
         }
         if *is_reachable && *is_stalled && !reply.is_some_and(|reply| reply.is_disk_stalled) {
             let text = format!(
-                "node {node} responds to heartbeats but acknowledges no entries; unless it is receiving a \
-                 snapshot, check its disk and the peer network"
+                "node {node} responds to heartbeats but acknowledges no entries; check its disk and the \
+                 peer network"
             );
             self.degraded("member stalled", subject, text);
         }
         let Some(reply) = reply else { return self.check_silent_member(member, members) };
+        if let Some(mixed) = MixedRestore::find(members).filter(|mixed| mixed.restored.contains(node)) {
+            return self.degraded(PARTLY_RESTORED, subject, mixed.describe());
+        }
         if reply.role == "bootstrapping" {
             let text = format!(
                 "node {node} has no state for this cell; its data directory may have been reformatted, \
@@ -516,10 +530,14 @@ impl CellFindings {
             );
             self.degraded("member partitioned", subject, text);
         }
-        if reply.is_low_on_space {
+        if reply.is_low_on_space && !reply.is_directory_lost {
             self.degraded("disk full", subject, format!("node {node} is out of disk space; free up space"));
         }
-        if reply.applied.0 + status::LAG_MAX < leader.committed.0 {
+        if member.is_catching_up {
+            let text =
+                format!("node {node} is still receiving a snapshot or a backlog; see `lockstep members`");
+            self.degraded("member lagging", subject, text);
+        } else if reply.applied.0 + status::LAG_MAX < leader.committed.0 {
             let text = format!(
                 "node {node} is more than {} entries behind; see `lockstep members`",
                 status::LAG_MAX
@@ -582,9 +600,10 @@ impl CellFindings {
     /// Reports a scheduled backup that failed.
     fn check_backups(&mut self, members: &StatusReplies) {
         let affected = members.values().flatten().filter(|status| !status.backup_warning.is_empty());
-        for (node, warning) in affected.map(|it| (it.node, &it.backup_warning)).collect::<BTreeSet<_>>() {
-            let kind = if reports_rollback(warning) { "rolled back" } else { "backup failed" };
-            self.degraded(kind, Some(node), format!("node {node} cannot save a backup: {warning}"));
+        for (node, status) in affected.map(|it| (it.node, it)).collect::<BTreeMap<_, _>>() {
+            let kind = if status.is_rolled_back { "rolled back" } else { "backup failed" };
+            let text = format!("node {node} cannot save a backup: {}", status.backup_warning);
+            self.degraded(kind, Some(node), text);
         }
     }
 
@@ -593,8 +612,9 @@ impl CellFindings {
         let emptied = members.values().flatten().filter(|status| status.is_directory_lost);
         for node in emptied.map(|status| status.node).collect::<BTreeSet<_>>() {
             let text = format!(
-                "the data directory of node {node} was emptied or moved, so the node loses its state when it \
-                 stops. Restart no node, and follow \"A data directory was emptied\" in docs/ops/runbook.md"
+                "the data directory of node {node} was emptied or moved, or has lost a file, so the node \
+                 loses its state when it stops. Restart no node, and follow \"A data directory was emptied\" \
+                 in docs/ops/runbook.md"
             );
             self.degraded("data directory lost", Some(node), text);
         }
@@ -699,13 +719,8 @@ pub fn advise_empty_member(member: &MemberInfo, options: &str) -> String {
     format!("{condition}if its data is lost, run `lockstep members replace {node} {address}{options}`")
 }
 
-/// Whether the error message of a backup says that the cluster has had older state than an earlier backup.
-pub fn reports_rollback(message: &str) -> bool {
-    message.contains("was rolled back")
-}
-
 fn is_empty_node(reply: &Result<StatusInfo, Error>) -> bool {
-    reply.as_ref().is_err_and(|error| status::error_cause(error).contains(WAITING))
+    matches!(reply, Err(Error::NoData { .. }))
 }
 
 /// Returns a member's addresses. The other members' configurations may spell it differently.

@@ -3,6 +3,7 @@
 pub(crate) mod election;
 pub mod nodes;
 pub mod report;
+pub(crate) mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use lockstep_wire::{CellId, Name, NodeId, Status};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use self::restore::{MixedRestore, describe_initial_states};
 use crate::cluster::{Cluster, SHORT_TIMEOUT, TIMEOUT_MIN};
 use crate::text::pluralize;
 
@@ -301,6 +303,12 @@ pub(crate) fn is_none_bootstrapped(members: &StatusReplies) -> bool {
 }
 
 pub(crate) fn leaderless_reason(members: &StatusReplies) -> String {
+    if let Some(mixed) = MixedRestore::find(members) {
+        return mixed.describe();
+    }
+    if let Some(reason) = describe_initial_states(members) {
+        return reason;
+    }
     if !is_none_bootstrapped(members) {
         let reason = unreachable_leader(members).or_else(|| election::obstacle(members));
         return reason.unwrap_or_else(|| LEADERLESS.to_owned());
@@ -348,7 +356,10 @@ fn outage_reason(members: &StatusReplies) -> Option<String> {
     if is_joining(members) {
         return None;
     }
-    if is_none_bootstrapped(members) || unreachable_leader(members).is_some() {
+    if is_none_bootstrapped(members)
+        || unreachable_leader(members).is_some()
+        || MixedRestore::find(members).is_some()
+    {
         return Some(leaderless_reason(members));
     }
     let voters = election::Voters::of(members)?;
@@ -368,7 +379,7 @@ fn outage_reason(members: &StatusReplies) -> Option<String> {
 /// Returns the cause of a failed query without its context.
 pub fn error_cause(error: &Error) -> String {
     match error {
-        Error::Unavailable { last_error: reason, .. } => reason.clone(),
+        Error::Unavailable { last_error, .. } | Error::NoData { last_error, .. } => last_error.clone(),
         other => other.to_string(),
     }
 }

@@ -1,6 +1,8 @@
 //! Phrases about counts and cells.
 
-use lockstep_wire::CellId;
+use std::collections::BTreeSet;
+
+use lockstep_wire::{CellId, NodeId};
 
 /// Formats a count with its noun: `1 cell`, `2 cells`.
 pub fn pluralize(count: impl Into<u64>, noun: &str) -> String {
@@ -10,11 +12,20 @@ pub fn pluralize(count: impl Into<u64>, noun: &str) -> String {
 
 /// Formats ascending cell ids: `cell 3`, `cells 0 to 7`, `cells 0, 2 and 5 to 7`.
 pub fn format_cells(cells: &[CellId]) -> String {
+    format_ids("cell", &Vec::from_iter(cells.iter().map(|cell| cell.0)))
+}
+
+/// Formats node ids like [`format_cells`].
+pub(crate) fn format_nodes(nodes: &BTreeSet<NodeId>) -> String {
+    format_ids("node", &Vec::from_iter(nodes.iter().map(|node| node.0)))
+}
+
+fn format_ids(noun: &str, ids: &[u16]) -> String {
     let mut runs: Vec<(u16, u16)> = Vec::new();
-    for CellId(cell) in cells {
+    for id in ids {
         match runs.last_mut() {
-            Some((_, last)) if *last + 1 == *cell => *last = *cell,
-            Some(_) | None => runs.push((*cell, *cell)),
+            Some((_, last)) if *last + 1 == *id => *last = *id,
+            Some(_) | None => runs.push((*id, *id)),
         }
     }
     let parts = runs.iter().flat_map(|(first, last)| match last - first {
@@ -24,7 +35,7 @@ pub fn format_cells(cells: &[CellId]) -> String {
     });
     let mut parts: Vec<String> = parts.collect();
     let last = parts.pop().unwrap_or_default();
-    let noun = if cells.len() == 1 { "cell" } else { "cells" };
+    let noun = if ids.len() == 1 { noun } else { &format!("{noun}s") };
     if parts.is_empty() {
         format!("{noun} {last}")
     } else {

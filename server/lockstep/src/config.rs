@@ -55,6 +55,8 @@ pub(crate) struct ServeConfig {
     pub(crate) node: NodeConfig,
     /// The names in `leader_priority` that are misspelled, or else belong to other nodes that joined later.
     pub(crate) unknown_names: Vec<String>,
+    /// The configured memory quota. `serve` sets that of `node` once it knows the node's cells.
+    pub(crate) cell_memory_mib: Option<u32>,
     /// The requested I/O backend.
     pub(crate) io: IoMode,
     /// Client listen address, as `host:port`.
@@ -212,11 +214,9 @@ fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<
             format!("client and peer listeners cannot share {client}; use different ports"),
         );
     }
-    let state_bytes_max = match file.cell_memory_mib {
-        None => lockstep_core::STATE_BYTES_MAX,
-        Some(0) => return invalid("cell_memory_mib", "must be at least 1 MiB, got 0 MiB"),
-        Some(mib) => mib as usize * 1024 * 1024,
-    };
+    if file.cell_memory_mib == Some(0) {
+        return invalid("cell_memory_mib", "must be at least 1 MiB, got 0 MiB");
+    }
     let admins: Result<_, &str> = file.admins.iter().map(|admin| admin.parse()).collect();
     let (leader_priority, mut unknown_names) = match file.leader_priority {
         None => (None, Vec::new()),
@@ -232,7 +232,7 @@ fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<
         has_proxy: file.proxy.is_some(),
         shard_cpus: local.sizing.cpus.clone(),
         admins: admins.or_else(|reason| invalid("admins", reason))?,
-        state_bytes_max,
+        state_bytes_max: lockstep_core::STATE_BYTES_MAX,
         timing,
         leader_priority: leader_priority.unwrap_or(NodeConfig::DEFAULT_LEADER_PRIORITY),
     };
@@ -266,6 +266,7 @@ fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<
         backup,
         node,
         unknown_names,
+        cell_memory_mib: file.cell_memory_mib,
         io,
         client,
         peer,

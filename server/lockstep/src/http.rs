@@ -247,6 +247,8 @@ fn check_cell(status: &CellStatus) -> Check {
         Err(format!("cell {cell} has no known leader"))
     } else if status.is_commit_stalled {
         Err(format!("cell {cell} is not committing entries"))
+    } else if status.is_catching_up {
+        Err(format!("cell {cell} is catching up"))
     } else {
         Ok(format!("cell {cell} is ready"))
     }

@@ -139,9 +139,9 @@ impl Ingress {
     }
 
     /// Sets the warning that the cells report in their status. An empty one clears it.
-    pub fn set_backup_warning(&self, warning: &str) {
+    pub fn set_backup_warning(&self, text: &str, is_rolled_back: bool) {
         for mailbox in self.mailboxes.iter() {
-            mailbox.push(Handoff::BackupWarning(warning.to_owned()));
+            mailbox.push(Handoff::BackupWarning { text: text.to_owned(), is_rolled_back });
         }
     }
 

@@ -144,15 +144,17 @@ pub fn format(path: &Path, format: &FormatOptions, files: &[(&str, &str)]) -> Re
     Ok(Formatted { shards, segment_bytes, warning: low_space_warning(&mut directory, &superblock) })
 }
 
-/// Creates the data directory if needed, and returns whether it is empty or was only partly formatted.
+/// Returns whether the data directory is missing or empty, or was only partly formatted.
 ///
 /// # Errors
 ///
 /// Fails if the directory is inaccessible, or is unformatted and contains unrelated files.
 pub fn is_empty(data: &Path) -> Result<bool, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
-    let directory = if data.exists() { DataDirectory::open(data) } else { DataDirectory::create(data) };
-    let mut directory = directory.map_err(|error| data_error(error.to_string()))?;
+    let mut directory = match DataDirectory::open(data) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+        result => result.map_err(|error| data_error(error.to_string()))?,
+    };
     let files = directory.list().map_err(|error| data_error(error.to_string()))?;
     let has = |name| files.iter().any(|(file, _)| *file == name);
     let is_empty = files.is_empty() || (has(FileName::FormatMarker) && !has(FileName::Superblock));

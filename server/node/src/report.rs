@@ -181,8 +181,9 @@ impl Reporter {
             LogEvent::PeerUnreachable { .. }
             | LogEvent::PeerReachable { .. }
             | LogEvent::NoSpace { .. }
+            | LogEvent::NoDirectory
             | LogEvent::SpaceAvailable
-            | LogEvent::NoSpaceForSnapshot { .. }
+            | LogEvent::SnapshotNotStored { .. }
             | LogEvent::SnapshotCorrupt { .. }
             | LogEvent::Removed { .. }
             | LogEvent::Report { .. } => None,
@@ -281,9 +282,16 @@ impl Reporter {
                     snapshot_bytes >> 20,
                 );
             }
-            LogEvent::SpaceAvailable => tracing::info!("disk space is available again"),
-            LogEvent::NoSpaceForSnapshot { cell } => {
-                tracing::debug!(node = %own, %cell, "no disk space for a snapshot; retrying");
+            LogEvent::NoDirectory => {
+                tracing::error!(
+                    "cannot create the next WAL segment, because {} is gone. Keep this node running, and \
+                     follow \"A data directory was emptied\" in docs/ops/runbook.md",
+                    disk().0
+                );
+            }
+            LogEvent::SpaceAvailable => tracing::info!("WAL segments can be created again"),
+            LogEvent::SnapshotNotStored { cell } => {
+                tracing::debug!(node = %own, %cell, "cannot store a snapshot; retrying");
             }
             LogEvent::SnapshotCorrupt { cell, snapshot, error } => {
                 tracing::warn!(%cell, %snapshot, "{error}; taking a new snapshot");

@@ -117,6 +117,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
     let driver = plan.backend.open(RING).map_err(kernel("cannot set up the I/O backend"))?;
     let started = time_since(plan.origin, Instant::now());
     let (log, restores) = recovery::recover(&plan)?;
+    plan.ingress.mailboxes[usize::from(plan.shard)].segments.publish(&log);
     let mut host = SystemHost::new(&*driver, &mut plan)?;
     // Pin last, so that the recovery, disk and acceptor threads do not inherit the CPU.
     plan.cpu.map(pin).transpose().map_err(kernel("cannot pin a shard to its CPU; check `shard_cpus`"))?;

@@ -241,6 +241,9 @@ pub struct AcquireResponse {
     /// For any outcome but `OUTCOME_GRANTED`, a description for people, with the next step.
     #[prost(string, optional, tag = "4")]
     pub detail: ::core::option::Option<::prost::alloc::string::String>,
+    /// For `OUTCOME_TIMED_OUT`, the approximate time until the namespace's post-restore grace period ends, or 0 outside it.
+    #[prost(uint32, tag = "5")]
+    pub grace_left_ms: u32,
 }
 /// The request of `Release`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -348,6 +351,9 @@ pub struct AcquireLeaseResponse {
     /// For any outcome but `OUTCOME_GRANTED`, a description for people, with the next step.
     #[prost(string, optional, tag = "4")]
     pub detail: ::core::option::Option<::prost::alloc::string::String>,
+    /// For `OUTCOME_TIMED_OUT`, the approximate time until the namespace's post-restore grace period ends, or 0 outside it.
+    #[prost(uint32, tag = "5")]
+    pub grace_left_ms: u32,
 }
 /// The request of `RenewLease`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

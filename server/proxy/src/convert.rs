@@ -67,32 +67,36 @@ pub(crate) fn grant(grant: Grant, validity: Option<Validity>) -> v1::Grant {
 }
 
 pub(crate) fn acquired(acquired: Acquired) -> Result<v1::AcquireResponse, Problem> {
-    let (outcome, grant, position) = match acquired {
-        Acquired::Granted { grant: granted, validity } => {
-            (Outcome::Granted, Some(grant(granted, validity)), 0)
-        }
-        Acquired::Queued { position } => (Outcome::Queued, None, position),
-        Acquired::TimedOut => (Outcome::TimedOut, None, 0),
-        Acquired::Cancelled => (Outcome::Cancelled, None, 0),
-        Acquired::Lost { token, reason } => return Err(Problem::lost(token, reason)),
+    let explained = |outcome: Outcome, detail: &str| v1::AcquireResponse {
+        outcome: outcome.into(),
+        detail: Some(detail.to_owned()),
+        ..Default::default()
     };
-    let detail = explain(outcome).map(str::to_owned);
-    Ok(v1::AcquireResponse { outcome: outcome.into(), grant, position, detail })
-}
-
-fn explain(outcome: Outcome) -> Option<&'static str> {
-    match outcome {
-        Outcome::Unspecified | Outcome::Granted => None,
-        Outcome::Queued => Some(
-            "still queued, because one call waits for at most 10 s. Repeat the same request to keep waiting. \
-             To give up, call `cancel`, or `release-lease` for a lease; \
-             otherwise the lock can still be granted",
-        ),
-        Outcome::TimedOut => {
-            Some("the lock stayed busy for `wait_ms`; `get-lock` shows its holder or grace period")
+    Ok(match acquired {
+        Acquired::Granted { grant: granted, validity } => v1::AcquireResponse {
+            outcome: Outcome::Granted.into(),
+            grant: Some(grant(granted, validity)),
+            ..Default::default()
+        },
+        Acquired::Queued { position } => {
+            let detail = "still queued, because one call waits for at most 10 s. Repeat the same request to \
+                keep waiting. To give up, call `cancel`, or `release-lease` for a lease; \
+                otherwise the lock can still be granted";
+            v1::AcquireResponse { position, ..explained(Outcome::Queued, detail) }
         }
-        Outcome::Cancelled => Some("the wait was cancelled, by the caller or by a change of policy"),
-    }
+        Acquired::TimedOut { grace_left_ms: 0 } => {
+            explained(Outcome::TimedOut, "the lock stayed busy for `wait_ms`; `get-lock` shows its holder")
+        }
+        Acquired::TimedOut { grace_left_ms } => {
+            let detail = "the namespace is in its post-restore grace period, and grants no lock for another \
+                `grace_left_ms`";
+            v1::AcquireResponse { grace_left_ms, ..explained(Outcome::TimedOut, detail) }
+        }
+        Acquired::Cancelled => {
+            explained(Outcome::Cancelled, "the wait was cancelled, by the caller or by a change of policy")
+        }
+        Acquired::Lost { token, reason } => return Err(Problem::lost(token, reason)),
+    })
 }
 
 /// Splits a batch into at least one message. The last has the cursor.

@@ -127,8 +127,9 @@ impl Api {
         let lock = convert::lock_request(name, convert::mode(mode, permits)?, wait_ms, options, value);
         let acquired =
             self.upstream().acquire_lease(&self.caller, &lease_key(&key)?, label(&owner), ttl_ms, lock);
-        let v1::AcquireResponse { outcome, grant, position, detail } = convert::acquired(acquired.await?)?;
-        Ok(v1::AcquireLeaseResponse { outcome, grant, position, detail })
+        let v1::AcquireResponse { outcome, grant, position, detail, grace_left_ms } =
+            convert::acquired(acquired.await?)?;
+        Ok(v1::AcquireLeaseResponse { outcome, grant, position, detail, grace_left_ms })
     }
 
     async fn renew_lease(&self, request: v1::RenewLeaseRequest) -> Result<v1::RenewLeaseResponse> {

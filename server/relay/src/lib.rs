@@ -27,7 +27,6 @@ use lockstep_client_core::{
 };
 use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
 use lockstep_wire::list::{List, ListTarget};
-use lockstep_wire::provision::WAITING;
 use lockstep_wire::proxy::Proxied;
 use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Correlation, Nonce, Status, routing_name};
@@ -341,7 +340,7 @@ impl Relay {
         let connected =
             self.cells.iter().filter(|links| links.uplinks.iter().all(|uplink| uplink.link.is_responsive()));
         let cells_connected = connected.fold(0, |count, _| count + 1);
-        let is_waiting_for_init = self.cells.is_empty() && self.discovery.last_error().contains(WAITING);
+        let is_waiting_for_init = self.cells.is_empty() && self.discovery.has_found_empty_node();
         Stats { is_ready: cells_connected > 0, is_waiting_for_init, cells_connected, ..self.stats }
     }
 

@@ -156,10 +156,12 @@ impl Call {
             (_, Reply::Lost { token: FencingToken(0), reason: EndReason::Expired })
                 if self.attempts.is_in_doubt() =>
             {
-                Response::Acquired(Acquired::TimedOut)
+                Response::Acquired(Acquired::TimedOut { grace_left_ms: 0 })
             }
             (_, Reply::Lost { token, reason }) => Response::Acquired(Acquired::Lost { token, reason }),
-            (_, Reply::TimedOut) => Response::Acquired(Acquired::TimedOut),
+            (_, Reply::TimedOut { grace_left_ms }) => {
+                Response::Acquired(Acquired::TimedOut { grace_left_ms })
+            }
             (_, Reply::Cancelled) => Response::Acquired(Acquired::Cancelled),
             (_, Reply::Done) => Response::Updated(true),
             // Callers report `false` as a lost lock, so it must not result from an earlier attempt of this

@@ -149,7 +149,10 @@ pub enum Acquired {
         position: u32,
     },
     /// The lock was not granted within `wait_ms`.
-    TimedOut,
+    TimedOut {
+        /// Approximate time until the namespace's post-restore grace period ends, or 0 outside it.
+        grace_left_ms: u32,
+    },
     /// The acquire was cancelled.
     Cancelled,
     /// The hold, or the lease's key, has already ended.

@@ -11,6 +11,7 @@ use lockstep_wire::{CellId, CellSet, LogIndex, mutant};
 use crate::caches::{CACHE_BUDGET, share_caches};
 use crate::log::ShardLog;
 use crate::metrics::ShardMetrics;
+use crate::peers::Peers;
 use crate::schedule::Schedule;
 
 /// How often the cells receive the wall-clock time.
@@ -139,12 +140,14 @@ impl Cells {
     }
 
     /// Activates the cells whose deadline has passed, and does the upkeep of a sweep if one is due.
-    pub(crate) fn activate_due(&mut self, log: &mut ShardLog, now: Time) {
+    pub(crate) fn activate_due(&mut self, log: &mut ShardLog, peers: &Peers, now: Time) {
         let is_sweep = self.schedule.activate_due(self.replicas.keys().copied(), now);
         if is_sweep {
             share_caches(&mut self.replicas, self.cache_budget);
             for cell in self.replicas.values_mut() {
                 cell.on_wal_progress(log.written_at, log.latency.current());
+                let leader = cell.raft().leader().and_then(|leader| peers.nodes().get(&leader));
+                cell.on_bulk_progress(leader.and_then(|leader| leader.bulk_received_at));
             }
             log.scale_snapshot_interval(self.replicas.values().map(|it| it.table().memory_bytes()).sum());
         }

@@ -204,7 +204,7 @@ impl<S: Copy> Exchanger<'_, S> {
         let Ok(id) = self.connections.try_insert(Stage::Exchange, dial) else { return };
         let config = self.config;
         let mut frames = Vec::new();
-        let role = Role::PeerExchange(config.identity.to_peer(config.shard, node));
+        let role = Role::PeerExchange(config.identity.to_peer(config.shard, node, Epoch(0)));
         encode_peer_hello(&config.identity, &config.peer_address, role, cell, &mut frames);
         frames.extend_from_slice(steps);
         host.directory().encode(&mut frames);

@@ -338,10 +338,12 @@ pub enum LogEvent<'a, S> {
         /// Total size of the shard's snapshots.
         snapshot_bytes: u64,
     },
-    /// Disk space is available again.
+    /// The next log segment cannot be created, because the data directory is gone.
+    NoDirectory,
+    /// Log segments can be created again.
     SpaceAvailable,
-    /// A snapshot failed for lack of disk space and will be retried.
-    NoSpaceForSnapshot {
+    /// A snapshot failed for lack of disk space or of its directory, and will be retried.
+    SnapshotNotStored {
         /// The cell.
         cell: CellId,
     },

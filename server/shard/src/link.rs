@@ -62,6 +62,8 @@ pub(crate) struct Peer {
     pub(crate) incoming: usize,
     /// Never empty. No two links share a cell.
     pub(crate) links: Vec<Link>,
+    /// When one of its bulk lanes last delivered bytes.
+    pub(crate) bulk_received_at: Option<Time>,
     /// Lasts until all links are up.
     outage: Option<Outage>,
 }
@@ -107,6 +109,7 @@ impl Peer {
             known: Vec::new(),
             incoming: 0,
             links: vec![Link::new(cells, now)],
+            bulk_received_at: None,
             outage: Some(Outage { since: now, is_reported: false }),
         }
     }

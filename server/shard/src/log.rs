@@ -9,7 +9,8 @@ use lockstep_core::{AppendId, RecordHead, Span, Time};
 use lockstep_wal::disk::{Action, DiskDone, DiskOp, Lane, OpId};
 use lockstep_wal::layout::{SNAPSHOT_STRIDE_BYTES, scale_uncovered_max};
 use lockstep_wal::{
-    AppendError, Log, LoggedRecord, Lsn, ReadDone, ReadId, ReadOutcome, ReadsFull, SnapshotDone,
+    AllocationError, AppendError, Log, LoggedRecord, Lsn, ReadDone, ReadId, ReadOutcome, ReadsFull,
+    SnapshotDone,
 };
 use lockstep_wire::mutant;
 use lockstep_wire::{CellId, LogIndex, SnapshotId};
@@ -70,7 +71,7 @@ pub(crate) struct ShardLog {
     /// The last measurement of free disk space, or `None` before the first iteration.
     free_bytes: Option<u64>,
     /// The value last reported to the cells.
-    is_low_on_space: bool,
+    allocation_error: Option<AllocationError>,
     /// Reads in flight. Those that exceed the WAL's limit wait in `queued_reads`.
     reads: BTreeMap<ReadId, ReadRequest>,
     queued_reads: VecDeque<ReadRequest>,
@@ -92,7 +93,7 @@ impl ShardLog {
             reclaim_due: now,
             space_check_due: now + SPACE_CHECK_INTERVAL,
             free_bytes: None,
-            is_low_on_space: false,
+            allocation_error: None,
             reads: BTreeMap::new(),
             queued_reads: VecDeque::new(),
         }
@@ -161,10 +162,10 @@ impl ShardLog {
         done
     }
 
-    /// Returns the low-space flag if it has changed.
-    pub(crate) fn poll_space(&mut self) -> Option<bool> {
-        let is_low = self.log.is_low_on_space();
-        (mem::replace(&mut self.is_low_on_space, is_low) != is_low).then_some(is_low)
+    /// Returns `true` once after [`Log::allocation_error`] has changed.
+    pub(crate) fn poll_allocation_change(&mut self) -> bool {
+        let error = self.log.allocation_error();
+        mem::replace(&mut self.allocation_error, error) != error
     }
 
     /// Starts a read, or queues it if the WAL is busy.
@@ -262,7 +263,7 @@ impl ShardLog {
         if host.has_space_to_reclaim() && self.reclaim_due <= now {
             host.reclaim_step();
             // Do not pace reclamation while the disk is full.
-            self.reclaim_due = if self.is_low_on_space { now } else { now + BACKGROUND_PAUSE };
+            self.reclaim_due = if self.log.is_low_on_space() { now } else { now + BACKGROUND_PAUSE };
         }
         self.check_space(now, host);
         while let Some(op) = self.log.poll_op() {
@@ -359,7 +360,11 @@ mod tests {
         assert_eq!(log.free_bytes(), 10 * SEGMENT_BYTES_MIN);
         let op = log.log.poll_op().unwrap();
         assert!(matches!(op.action, Action::Create { .. }), "{op:?}");
-        assert_eq!([log.poll_space(), log.poll_space()], [Some(true), None], "reported once");
+        assert_eq!(
+            [log.poll_allocation_change(), log.poll_allocation_change()],
+            [true, false],
+            "reported once"
+        );
     }
 
     #[test]

@@ -174,6 +174,8 @@ pub struct CellStatus {
     pub level: FeatureLevel,
     /// See [`Stall::Commit`].
     pub is_commit_stalled: bool,
+    /// Whether this follower's commit index waits for a snapshot or a backlog that is in transit.
+    pub is_catching_up: bool,
     /// See [`Stall::Disk`].
     pub is_disk_stalled: bool,
     /// Whether this replica lost entries or found a log conflict.
@@ -238,6 +240,7 @@ impl CellStatus {
             heartbeat_gap: raft.longest_heartbeat_gap(now),
             policy_version: table.policy_id().version,
             is_commit_stalled: raft.is_stalled(Stall::Commit),
+            is_catching_up: raft.is_catching_up(own),
             is_disk_stalled: raft.is_stalled(Stall::Disk),
             is_quarantined: raft.quarantine().is_some(),
             members: if raft.is_leader() {
@@ -325,7 +328,7 @@ mod tests {
             metrics.on_reply(CellId(0), &frame, request_time, now);
         };
         record(Reply::Queued { position: 1 }, RequestTime::At(at(1)), at(3));
-        record(Reply::TimedOut, RequestTime::QueuedSince(at(3)), at(5_003));
+        record(Reply::TimedOut { grace_left_ms: 0 }, RequestTime::QueuedSince(at(3)), at(5_003));
         assert_eq!(metrics.requests.calls[&kind::ACQUIRE].latency.sum(), Span::from_ms(2));
         assert_eq!(metrics.requests.waits[&Some(Status::TimedOut)].sum(), Span::from_ms(5_000));
         assert_eq!(metrics.requests.calls[&kind::ACQUIRE].replies.iter().sum::<u64>(), 2);

@@ -150,7 +150,7 @@ impl Recovery {
     ///
     /// # Errors
     ///
-    /// Fails if a second replay is needed and the log cannot be read.
+    /// Fails if a snapshot cannot be opened, or a second replay is needed and the log cannot be read.
     pub fn finish(
         mut self,
         storage: &mut dyn Storage,
@@ -183,6 +183,14 @@ impl Recovery {
                 errors.push(loaded.err());
                 loaded.map_err(|error| error.to_string())
             });
+            for error in &errors {
+                // The snapshot may be intact, and the next start may be able to open it.
+                if let Some(SnapshotFileError::Disk { file, error: error @ DiskError::CannotOpen(_) }) =
+                    *error
+                {
+                    return Err(RecoveryError::Disk { file, error }.into());
+                }
+            }
             // Only the last attempt can have succeeded, so the two lists align.
             let failures = messages.into_iter().zip(errors);
             unusable.extend(failures.map(|(message, error)| UnusableSnapshot { cell, error, message }));

@@ -18,7 +18,7 @@ use std::fmt;
 use lockstep_core::hello::Port;
 use lockstep_core::{Cell, Directory, Input, LogRead, Restore, SnapshotRead, Span, Time};
 use lockstep_wal::disk::DiskDone;
-use lockstep_wal::{Log, SnapshotDone, SnapshotOutcome};
+use lockstep_wal::{AllocationError, Log, SnapshotDone, SnapshotOutcome};
 use lockstep_wire::{CellId, CellSet, NodeId, Term, mutant};
 
 use crate::barrier::Barriers;
@@ -341,13 +341,15 @@ impl<S: Copy + fmt::Debug> Shard<S> {
 
     fn deliver_durable(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         self.log.check()?;
-        if let Some(is_low) = self.log.poll_space() {
+        if self.log.poll_allocation_change() {
             let (segment_bytes, snapshot_bytes) = self.log.log().disk_bytes();
-            host.log(if is_low {
-                LogEvent::NoSpace { segment_bytes, snapshot_bytes }
-            } else {
-                LogEvent::SpaceAvailable
+            let error = self.log.log().allocation_error();
+            host.log(match error {
+                Some(AllocationError::NoSpace) => LogEvent::NoSpace { segment_bytes, snapshot_bytes },
+                Some(AllocationError::NoDirectory) => LogEvent::NoDirectory,
+                None => LogEvent::SpaceAvailable,
             });
+            let is_low = error.is_some();
             self.step_all(|_| Input::DiskSpace { is_low }, host)?;
         }
         host.on_durable(self.log.log().durable());
@@ -392,8 +394,8 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             let input = match outcome {
                 SnapshotOutcome::Staged { chunk } => Input::SnapshotStaged { snapshot, chunk },
                 SnapshotOutcome::Complete => Input::SnapshotStored { snapshot },
-                SnapshotOutcome::NoSpace => {
-                    host.log(LogEvent::NoSpaceForSnapshot { cell });
+                SnapshotOutcome::NotStored => {
+                    host.log(LogEvent::SnapshotNotStored { cell });
                     Input::SnapshotDropped { snapshot }
                 }
             };
@@ -459,7 +461,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     /// Ticks the cells whose deadline has passed.
     fn tick_cells(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         let now = self.now;
-        self.cells.activate_due(&mut self.log, now);
+        self.cells.activate_due(&mut self.log, &self.peers, now);
         for id in self.cells.active_ids() {
             if self.cells.replicas()[&id].deadline() <= now {
                 self.step(id, Input::Tick, host)?;

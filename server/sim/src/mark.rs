@@ -94,7 +94,7 @@ marks! {
     /// Snapshots: entries were applied while a snapshot chunk was being built.
     AppliedDuringSnapshot => "entries were applied while a snapshot chunk was being built",
     /// Snapshots: a snapshot failed on a full disk.
-    NoSpaceForSnapshot => "a snapshot failed on a full disk",
+    SnapshotNotStored => "a snapshot failed on a full disk",
     /// Snapshots: a node started from a snapshot.
     StartedFromSnapshot => "a node started from a snapshot",
     /// Snapshots: recovery skipped a corrupt snapshot.

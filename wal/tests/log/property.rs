@@ -125,7 +125,7 @@ impl History<'_> {
                     self.in_progress.remove(&cell);
                     self.append_snapshot_record(cell, id);
                 }
-                SnapshotOutcome::NoSpace => unreachable!("the disk has unlimited space"),
+                SnapshotOutcome::NotStored => unreachable!("the disk has unlimited space"),
             }
         }
     }

@@ -74,7 +74,7 @@ impl Replacement {
                     self.record_lsn =
                         Some(self.harness.record(CELL, RecordKind::Snapshot, term.0, index.0, b""));
                 }
-                SnapshotOutcome::NoSpace => panic!("the disk has unlimited space"),
+                SnapshotOutcome::NotStored => panic!("the disk has unlimited space"),
             }
         }
     }
@@ -233,7 +233,7 @@ fn full_disk_aborts_snapshot_without_failing_log() {
             harness.run_until_idle();
             outcomes.extend(harness.log.poll_snapshot().map(|done| done.outcome));
         }
-        assert_eq!(outcomes.last(), Some(&SnapshotOutcome::NoSpace));
+        assert_eq!(outcomes.last(), Some(&SnapshotOutcome::NotStored));
         assert_eq!(outcomes.len(), expected_events, "{outcomes:?}");
         assert_eq!((harness.snapshot_files(), harness.disk.used_bytes()), (vec![], used));
         harness.entries(CELL, 1, 4..=4, 100);
@@ -359,7 +359,7 @@ fn deleted_staging_file_aborts_only_its_snapshot() {
     harness.disk.remove(FileName::SnapshotStaging { cell: CELL }).unwrap();
     harness.log.write_snapshot(CELL, 0, true, b"state");
     harness.run_until_idle();
-    assert_eq!(harness.log.poll_snapshot().map(|done| done.outcome), Some(SnapshotOutcome::NoSpace));
+    assert_eq!(harness.log.poll_snapshot().map(|done| done.outcome), Some(SnapshotOutcome::NotStored));
     harness.write_snapshot(CELL, id, &contents(id));
     assert_eq!(harness.snapshot_files(), [file(CELL, 3)]);
 }

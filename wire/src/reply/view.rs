@@ -144,6 +144,8 @@ structs! {
         pub is_reachable: bool,
         /// Whether the member has stopped acknowledging entries. Known only to the leader.
         pub is_stalled: bool,
+        /// Whether the member acknowledges no entries because a snapshot or a backlog is still in transit.
+        pub is_catching_up: bool,
         /// Whether the link to the member is down only because a large frame does not cross it.
         pub is_probe_lost: bool,
         /// The member's match index. Known only to the leader.
@@ -170,6 +172,8 @@ structs! {
         pub tls_warning: &'a str as Detail,
         /// Why this node's last scheduled backup failed. Empty if it did not.
         pub backup_warning: &'a str as Detail,
+        /// Whether that failure shows that the cluster was rolled back.
+        pub is_rolled_back: bool,
         /// The cell's lineage on this node.
         pub lineage: Lineage,
         /// The current term.
@@ -192,7 +196,7 @@ structs! {
         pub fullness: Fullness,
         /// The digest of its replicated state at `applied`.
         pub digest: u64,
-        /// Whether the node has no disk space for another log segment.
+        /// Whether the node cannot create a WAL segment, because its disk is full or its directory is gone.
         pub is_low_on_space: bool,
         /// Whether grants are suspended after a restore, in any namespace of the cell.
         pub in_grace_period: bool,

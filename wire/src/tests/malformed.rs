@@ -108,8 +108,8 @@ fn error_names_the_invalid_field() {
         ("peer.append-reply.durable", 8, 2, "outcome"),
         ("peer.heartbeats", 4, 3, "heartbeat_kind"),
         ("peer.heartbeats", 37, 2, "is_low_on_space"),
-        ("status-reply", 149, 2, "is_low_on_space"),
-        ("status-reply", 150, 2, "in_grace_period"),
+        ("status-reply", 150, 2, "is_low_on_space"),
+        ("status-reply", 151, 2, "in_grace_period"),
         ("save-snapshot-reply.chunk", 21, 2, "is_last"),
         ("save-snapshot-reply.chunk", 21, 0, "bytes"),
     ] {
@@ -144,7 +144,7 @@ fn oversized_list_is_rejected_by_count() {
         ("holders", reply(kind::GET_LOCK), &[0; 32], VIEW_ROWS_MAX, "holders"),
         ("waiters", reply(kind::GET_LOCK), &[0; 34], VIEW_ROWS_MAX, "waiters"),
         ("claims", reply(kind::GET_SESSION), &[0; 19], VIEW_ROWS_MAX, "claims"),
-        ("members", reply(kind::STATUS), &[0; 153], MEMBERS_MAX, "members"),
+        ("members", reply(kind::STATUS), &[0; 154], MEMBERS_MAX, "members"),
         ("manifest", peer::kind::MANIFEST, &[0; 16], MEMBERS_MAX, "members"),
         ("heartbeats", peer::kind::HEARTBEATS, &[], HEARTBEATS_PER_FRAME_MAX, "heartbeats"),
     ] {
@@ -248,6 +248,7 @@ fn heartbeats_are_split_across_frames() {
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: false,
+        is_receiving: false,
         declines_leadership: false,
         candidacy: Candidacy::NONE,
     };

@@ -25,7 +25,7 @@ const SHARDS: u16 = 1;
 /// With the default of 64, five new nodes would still be zero-filling their spare segments after the warm-up.
 const SEGMENT_MIB: u64 = 16;
 /// A leader that moved during a long measurement would spread its CPU time over two processes.
-const CONFIG: &str = "[timing]\nrebalance_delay_ms = 0";
+const CONFIG: &str = "cell_memory_mib = 2048\n[timing]\nrebalance_delay_ms = 0";
 
 /// Time to sleep after a keep-alive. Jitter makes the next one at most 10% early.
 const KEEP_ALIVE_GAP_MIN: Duration = KEEP_ALIVE_INTERVAL.saturating_sub(Duration::from_millis(300));

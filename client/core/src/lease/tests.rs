@@ -141,7 +141,12 @@ fn grant_that_arrives_expired_is_renewed_first() {
 #[test]
 fn retry_reports_the_outcome_of_the_lost_attempt() {
     for (operation, token, reason, expected) in [
-        (LeaseOperation::Acquire(options(1_000)), FencingToken(0), EndReason::Expired, Outcome::TimedOut),
+        (
+            LeaseOperation::Acquire(options(1_000)),
+            FencingToken(0),
+            EndReason::Expired,
+            Outcome::TimedOut { grace_left_ms: 0 },
+        ),
         (LeaseOperation::Release, TOKEN, EndReason::Released, Outcome::Released),
         (LeaseOperation::Release, FencingToken(0), EndReason::Cancelled, Outcome::StaleToken),
     ] {

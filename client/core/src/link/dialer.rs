@@ -377,6 +377,10 @@ impl Dialer {
         self.history.describe(self.candidates.home.as_deref(), open)
     }
 
+    pub(super) fn has_found_empty_node(&self) -> bool {
+        self.history.has_found_empty_node()
+    }
+
     pub(super) fn is_current(&self, connection: ConnectionId) -> bool {
         self.member.as_ref().is_some_and(|member| member.connection == connection)
     }
@@ -397,12 +401,18 @@ impl Dialer {
         }
     }
 
-    pub(super) fn on_tls_failed(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+    pub(super) fn on_tls_failed(
+        &mut self,
+        connection: ConnectionId,
+        status: Status,
+        reason: &str,
+        now: Time,
+    ) {
         if self.target == Target::Pinned
             && self.member.is_none()
             && self.attempts.get_mut(connection).is_some()
         {
-            let failure = Failure::Rejected { status: Status::Denied, detail: reason.to_owned() };
+            let failure = Failure::Rejected { status, detail: reason.to_owned() };
             self.events.push_back(DialerEvent::Failed(failure));
         }
         self.on_disconnected(connection, reason, now);

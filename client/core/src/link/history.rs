@@ -2,15 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_wire::{ClusterId, NodeId};
+use lockstep_wire::{ClusterId, NodeId, Status};
 
 /// Maximum length of the error description.
 const ERROR_BYTES_MAX: usize = 600;
 
+/// A failure at one address.
+#[derive(Debug)]
+struct AddressError {
+    address: String,
+    reason: String,
+    /// Set if the node has rejected the Hello.
+    status: Option<Status>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct History {
     /// Each address's latest failure since the last progress, newest first.
-    errors: Vec<(String, String)>,
+    errors: Vec<AddressError>,
     /// Addresses at which the expected cluster has ever responded.
     reached: BTreeSet<String>,
     /// Addresses that have failed since the expected cluster last responded, with the foreign node there, if
@@ -20,8 +29,20 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn record_error(&mut self, address: &str, reason: &str) {
-        self.errors.retain(|(other, _)| other != address);
-        self.errors.insert(0, (address.to_owned(), reason.to_owned()));
+        self.errors.retain(|error| error.address != address);
+        self.errors
+            .insert(0, AddressError { address: address.to_owned(), reason: reason.to_owned(), status: None });
+    }
+
+    /// Adds the status of a rejected Hello to the latest error at `address`.
+    pub(super) fn record_status(&mut self, address: &str, status: Status) {
+        if let Some(error) = self.errors.iter_mut().find(|error| error.address == address) {
+            error.status = Some(status);
+        }
+    }
+
+    pub(super) fn has_found_empty_node(&self) -> bool {
+        self.errors.iter().any(|error| error.status == Some(Status::NoData))
     }
 
     pub(super) fn clear_errors(&mut self) {
@@ -35,8 +56,7 @@ impl History {
         home: Option<&str>,
         open: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> String {
-        let mut errors: Vec<_> =
-            self.errors.iter().map(|(address, reason)| (&**address, &**reason)).collect();
+        let mut errors: Vec<_> = self.errors.iter().map(|error| (&*error.address, &*error.reason)).collect();
         for (address, state) in open {
             if errors.iter().all(|(other, _)| *other != address) {
                 errors.insert(0, (address, state));

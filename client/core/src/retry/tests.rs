@@ -90,6 +90,7 @@ fn rejection_of_a_first_attempt() {
         MOVING          no@1      no@1      no@1      MAYBE@1   no@1      no        no@1      no@1      no@1      no@1      no@1
         SESSION_MOVED   no        no        no        no        no        no        no        no        no        no        no
         NOT_HOSTED      no        no        no        no        no        no        no        no        no        no        no
+        NO_DATA         no        no        no        no        no        no        no        no        no        no        no
     "#]].assert_eq(&table(|_| {}));
 }
 
@@ -119,6 +120,7 @@ fn rejection_after_a_lost_reply() {
         MOVING          no@1      MAYBE@1   MAYBE@1   MAYBE@1   MAYBE@1   MAYBE     MAYBE@1   MAYBE@1   no@1      MAYBE@1   MAYBE@1
         SESSION_MOVED   no        no        no        no        no        no        MAYBE     no        no        no        no
         NOT_HOSTED      no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE
+        NO_DATA         no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE
     "#]].assert_eq(&table(Attempts::mark_in_doubt));
 }
 

@@ -124,7 +124,9 @@ impl ClientCore {
         }
         match (body, reply) {
             (Body::Acquire { .. }, Reply::Granted(grant)) => self.on_granted(call, *grant, sent_at),
-            (Body::Acquire { .. }, Reply::TimedOut) => self.finish_mutation(call, Outcome::TimedOut, true),
+            (Body::Acquire { .. }, &Reply::TimedOut { grace_left_ms }) => {
+                self.finish_mutation(call, Outcome::TimedOut { grace_left_ms }, true)
+            }
             (Body::Acquire { .. }, Reply::Cancelled) => {
                 let failure = Failure::Rejected { status: Status::Cancelled, detail: String::new() };
                 self.finish_mutation(call, Outcome::Failed(failure), true);

@@ -22,6 +22,8 @@ pub struct MemberInfo {
     pub is_reachable: bool,
     /// Whether the member has stopped acknowledging entries. Known only to the leader.
     pub is_stalled: bool,
+    /// Whether the member acknowledges no entries because a snapshot or a backlog is still on its way to it.
+    pub is_catching_up: bool,
     /// Whether the link to the member is down only because a large frame does not cross it.
     pub is_probe_lost: bool,
     /// Raft match index. Known only to the leader.
@@ -47,6 +49,8 @@ pub struct StatusInfo {
     pub tls_warning: String,
     /// Why this node's last scheduled backup failed. Empty if it did not.
     pub backup_warning: String,
+    /// Whether that failure shows that the cluster was rolled back.
+    pub is_rolled_back: bool,
     /// The cell's epoch and bootstrap id on this node.
     pub lineage: Lineage,
     /// Its term.
@@ -69,7 +73,7 @@ pub struct StatusInfo {
     pub fullness: Fullness,
     /// The digest of its replicated state at `applied`.
     pub digest: u64,
-    /// The disk lacks space for another WAL segment.
+    /// Whether the node cannot create a WAL segment, because its disk is full or its directory is gone.
     pub is_low_on_space: bool,
     /// A namespace of the cell is in its post-restore grace period, and gets no grants.
     pub in_grace_period: bool,
@@ -215,6 +219,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             is_voter: row.is_voter,
             is_reachable: row.is_reachable,
             is_stalled: row.is_stalled,
+            is_catching_up: row.is_catching_up,
             is_probe_lost: row.is_probe_lost,
             matched: row.matched,
             address: row.address.to_owned(),
@@ -227,6 +232,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             shard: view.shard,
             tls_warning: view.tls_warning.to_owned(),
             backup_warning: view.backup_warning.to_owned(),
+            is_rolled_back: view.is_rolled_back,
             lineage: view.lineage,
             term: view.term,
             leader: view.leader,

@@ -273,6 +273,13 @@ class BaseLock(Scoped):
             raise TypeError(f"unexpected keyword argument {min(unknown)!r}; the options are {choices}")
         if permits is not None and not 1 <= permits <= 65_535:
             raise InvalidRequestError(f"permits must be between 1 and 65535, got {permits}")
+        names = tuple(names)
+        for name in names:
+            if not isinstance(name, str):
+                raise TypeError(
+                    f"a lock name must be a str, got {type(name).__name__}; every positional argument of lock() is "
+                    "a name. Use lock(name, timeout=30) to limit the wait, or lock(name).lease(30) for a TTL"
+                )
         timeout = seconds(options.get("timeout"))
         self._client = client
         self._names = tuple(sorted(set(names)))

@@ -31,10 +31,23 @@ pub async fn status_of(
 ) -> Result<StatusInfo, Error> {
     let operation = format!("querying {endpoint} for the status of cell {cell}");
     let config = pinned_config(endpoint, cluster, cell, timeout)?;
-    match query_once(config, Query::Status, &operation, credentials).await? {
-        Outcome::Status(status) => Ok(*status),
-        other => Err(unexpected_outcome(&operation, &other)),
+    let drivers = start(&system()?, vec![config], None, credentials, None);
+    match drivers[0].query(Query::Status, &operation).await {
+        Ok(Outcome::Status(status)) => Ok(*status),
+        Ok(other) => Err(unexpected_outcome(&operation, &other)),
+        Err(error) => Err(classify_timeout(error, &drivers).await),
     }
+}
+
+/// Turns [`Error::Unavailable`] into [`Error::NoData`] if one of the drivers has found an empty node.
+async fn classify_timeout(error: Error, drivers: &[Handle]) -> Error {
+    let Error::Unavailable { operation, last_error } = error else { return error };
+    for driver in drivers {
+        if driver.request(&operation, |reply| Command::HasFoundEmptyNode { reply }).await == Ok(true) {
+            return Error::NoData { operation, last_error };
+        }
+    }
+    Error::Unavailable { operation, last_error }
 }
 
 /// Returns one member's view of a cell's membership.
@@ -94,7 +107,11 @@ pub async fn cluster_at(
     credentials: &Credentials,
 ) -> Result<NodeInfo, Error> {
     let finder = Finder { host: &system()?, timeout, credentials };
-    finder.discover(endpoints, &finder.start(endpoints, None)?).await.map(|(_, node)| node)
+    let drivers = finder.start(endpoints, None)?;
+    match finder.discover(endpoints, &drivers).await {
+        Ok((_, node)) => Ok(node),
+        Err(error) => Err(classify_timeout(error, &drivers).await),
+    }
 }
 
 /// Requests that the leader at `endpoint` transfer leadership to `to`, or to the most up-to-date member.

@@ -52,11 +52,11 @@ pub async fn provision(
         Ok(Ok(node)) => return Ok(node),
         Ok(Err(rejection)) => rejection,
         Err(error) => match tls::describe_io(&error) {
+            Some(detail) if tls::blames_local_credentials(&error) => (Status::Unauthenticated, detail),
             Some(detail) => (Status::Unsupported, detail),
             None => return Err(Error::Unavailable { operation, last_error: error.to_string() }),
         },
     };
-    let status = if tls::blames_local_credentials(&detail) { Status::Unauthenticated } else { status };
     Err(Error::Rejected { operation, status, detail })
 }
 
@@ -82,7 +82,7 @@ async fn request(
     if reply.cluster != ClusterId::default() {
         return Ok(Ok(None));
     }
-    if reply.status != Status::NoQuorum {
+    if reply.status != Status::NoData {
         return Ok(Err((reply.status, reply.detail.to_owned())));
     }
     let body =

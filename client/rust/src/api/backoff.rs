@@ -63,7 +63,9 @@ impl Retries {
         let last_error = match error {
             Error::Unavailable { last_error, .. } => last_error,
             Error::Rejected { status: Status::QuotaExceeded, detail, .. } => detail,
-            Error::NoSpace { .. } => "the cluster's disks are full".to_owned(),
+            Error::NoSpace { .. } => {
+                "the cluster's disks are full, or its data directories are gone".to_owned()
+            }
             Error::Backlog { .. } => "too many pending calls in this client".to_owned(),
             other => return other,
         };

@@ -26,7 +26,7 @@ pub(crate) fn read_timeout(has_time_limit: bool) -> Duration {
 impl Client {
     /// Adds the lock's state to an error that says it is taken. Returns any other error unchanged.
     pub(crate) async fn explain_busy(&self, mut error: Error, timeout: Duration) -> Error {
-        if let Error::Busy { name, state } | Error::TimedOut { name, state, .. } = &mut error
+        if let Error::Busy { name, state, .. } | Error::TimedOut { name, state, .. } = &mut error
             && let Some(mut lock) = self.read_within(name, timeout).await
         {
             lock.is_held_by_caller = self.own_holds().find(name, None).is_some();
@@ -36,21 +36,20 @@ impl Client {
     }
 
     /// Explains a try that failed after a restore, whose caller would assume that another process does the
-    /// work. The try waits for this, because Python delivers log messages only during its calls.
-    pub(crate) async fn warn_of_grace_period(&self, error: &Error, has_time_limit: bool) {
-        let (Error::Busy { name, .. } | Error::TimedOut { name, .. }) = error else { return };
-        let now = self.host().now();
-        if !self.grace_checks().lock().unwrap_or_else(PoisonError::into_inner).take_turn(name, now) {
+    /// work.
+    pub(crate) fn warn_of_grace_period(&self, error: &Error) {
+        let (Error::Busy { name, grace_left_ms: left_ms @ 1.., .. }
+        | Error::TimedOut { name, grace_left_ms: left_ms @ 1.., .. }) = error
+        else {
             return;
-        }
-        if let Some(lock) = self.read_within(name, read_timeout(has_time_limit)).await
-            && lock.grace_left_ms > 0
-        {
+        };
+        let now = self.host().now();
+        if self.grace_warnings().lock().unwrap_or_else(PoisonError::into_inner).take_turn(name, now) {
             log!(
                 WARN;
                 "{name} is in a post-restore grace period ({}); no client gets a lock in its namespace \
                  until that ends",
-                format_left(lock.grace_left_ms)
+                format_left(*left_ms)
             );
         }
     }

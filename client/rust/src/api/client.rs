@@ -16,7 +16,7 @@ use crate::api::backoff::{BACKOFF_MAX, Redirects};
 use crate::api::claim::Owners;
 use crate::api::config::{Config, call_timeout_ms, is_endpoint, ttl_ms};
 use crate::api::discovery::Finder;
-use crate::api::grace::GraceChecks;
+use crate::api::grace::GraceWarnings;
 use crate::api::name::parse_name;
 use crate::api::own_holds::OwnHolds;
 use crate::api::session::Session;
@@ -56,7 +56,7 @@ struct Shared {
     owners: Owners,
     own_holds: OwnHolds,
     sets: HoldSets,
-    grace_checks: std::sync::Mutex<GraceChecks>,
+    grace_warnings: std::sync::Mutex<GraceWarnings>,
     config: Config,
     reporter: Option<Reporter>,
     /// Indexed by cell id. Unset until the cluster is discovered.
@@ -144,7 +144,7 @@ impl Client {
             owners,
             own_holds: OwnHolds::default(),
             sets: HoldSets::default(),
-            grace_checks: Default::default(),
+            grace_warnings: Default::default(),
             config,
             reporter,
             cells,
@@ -273,8 +273,8 @@ impl Client {
         &self.0.own_holds
     }
 
-    pub(crate) fn grace_checks(&self) -> &std::sync::Mutex<GraceChecks> {
-        &self.0.grace_checks
+    pub(crate) fn grace_warnings(&self) -> &std::sync::Mutex<GraceWarnings> {
+        &self.0.grace_warnings
     }
 
     pub(crate) fn sets(&self) -> &HoldSets {

@@ -21,7 +21,6 @@ use crate::error::{Error, unexpected_outcome};
 use crate::runtime::credentials::Credentials;
 use crate::runtime::host::Host;
 use crate::runtime::random::random_seed;
-use crate::runtime::tls;
 
 /// Exists in every cluster.
 const FIRST_CELL: CellId = CellId(0);
@@ -244,9 +243,6 @@ impl Search<'_> {
 fn all_unavailable(operation: &str, endpoints: &[String], errors: Vec<Error>) -> Error {
     let causes = endpoints.iter().zip(errors).map(|(endpoint, error)| match error {
         error @ Error::Rejected { status: Status::Unauthenticated, .. } => Err(error),
-        Error::Rejected { operation, detail, .. } if tls::blames_local_credentials(&detail) => {
-            Err(Error::Rejected { operation, status: Status::Unauthenticated, detail })
-        }
         Error::Rejected { detail, .. } => Ok(format!("{endpoint}: {detail}")),
         Error::Unavailable { last_error, .. } => Ok(last_error),
         other => Err(other),

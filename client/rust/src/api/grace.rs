@@ -1,25 +1,25 @@
-//! Limits the reads with which failed tries detect a post-restore grace period.
+//! Limits the warnings with which failed tries report a post-restore grace period.
 
 use std::collections::BTreeSet;
 
 use lockstep_client_core::Time;
 use lockstep_wire::policy::namespace_of;
 
-/// How often failed tries check a namespace for a post-restore grace period.
-const GRACE_CHECK_INTERVAL_MS: u64 = 60_000;
+/// How often failed tries report the grace period of a namespace.
+const WARNING_INTERVAL_MS: u64 = 60_000;
 
-/// The namespaces that were checked for a grace period in the current interval.
+/// The namespaces whose grace period was reported in the current interval.
 #[derive(Debug, Default)]
-pub(crate) struct GraceChecks {
+pub(crate) struct GraceWarnings {
     namespaces: BTreeSet<String>,
     interval_end: Time,
 }
 
-impl GraceChecks {
+impl GraceWarnings {
     /// Returns `true` once per interval for the namespace of the lock `name`.
     pub(crate) fn take_turn(&mut self, name: &str, now: Time) -> bool {
         if now >= self.interval_end {
-            self.interval_end = now.plus_ms(GRACE_CHECK_INTERVAL_MS);
+            self.interval_end = now.plus_ms(WARNING_INTERVAL_MS);
             self.namespaces.clear();
         }
         self.namespaces.insert(namespace_of(name).to_owned())
@@ -31,13 +31,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn namespace_is_checked_once_per_interval() {
-        let mut checks = GraceChecks::default();
+    fn namespace_is_reported_once_per_interval() {
+        let mut warnings = GraceWarnings::default();
         let start = Time(1);
-        assert!(checks.take_turn("/ls/shop/a", start));
-        assert!(checks.take_turn("/ls/billing/a", start));
-        assert!(!checks.take_turn("/ls/shop/b", start.plus_ms(GRACE_CHECK_INTERVAL_MS - 1)));
-        assert!(checks.take_turn("/ls/shop/b", start.plus_ms(GRACE_CHECK_INTERVAL_MS)));
-        assert_eq!(checks.namespaces.len(), 1);
+        assert!(warnings.take_turn("/ls/shop/a", start));
+        assert!(warnings.take_turn("/ls/billing/a", start));
+        assert!(!warnings.take_turn("/ls/shop/b", start.plus_ms(WARNING_INTERVAL_MS - 1)));
+        assert!(warnings.take_turn("/ls/shop/b", start.plus_ms(WARNING_INTERVAL_MS)));
+        assert_eq!(warnings.namespaces.len(), 1);
     }
 }

@@ -126,7 +126,7 @@ impl LeaseBuilder {
         let timer = AcquireTimer::start(self.lock.client.reporter(), name);
         match timer.finish(self.attempt_until(self.cutoff(), Time(0), &Retries::default()).await) {
             Err(error) if error.kind() == ErrorKind::Busy => {
-                self.lock.client.warn_of_grace_period(&error, !self.lock.wait.is_zero()).await;
+                self.lock.client.warn_of_grace_period(&error);
                 Ok(None)
             }
             result => result.map(Some),
@@ -154,7 +154,12 @@ impl LeaseBuilder {
                 return result;
             }
             if is_queued.load(Ordering::Relaxed) {
-                return Err(Error::TimedOut { name: name.to_owned(), waited: self.lock.wait, state: None });
+                return Err(Error::TimedOut {
+                    name: name.to_owned(),
+                    waited: self.lock.wait,
+                    grace_left_ms: 0,
+                    state: None,
+                });
             }
         }
         let cause = self.lock.client.last_error(name).await?;
@@ -193,15 +198,22 @@ impl LeaseBuilder {
                 let may_have_lock_delay = timing.lock_delay_ms > 0;
                 Ok(Lease { client: client.clone(), name, key, grant, may_have_lock_delay })
             }
-            Outcome::TimedOut if self.lock.wait.is_zero() => Err(Error::Busy { name, state: None }),
+            Outcome::TimedOut { grace_left_ms } if self.lock.wait.is_zero() => {
+                Err(Error::Busy { name, grace_left_ms, state: None })
+            }
             // The wait was not refreshed in time, because of a pause or a partition.
-            Outcome::TimedOut if client.host().now() < timeout_at => {
+            Outcome::TimedOut { .. } if client.host().now() < timeout_at => {
                 Err(Error::LeaseEnded { name, token: FencingToken(0), reason: EndReason::Expired })
             }
-            Outcome::TimedOut if deadline == Time::NEVER => {
-                Err(Error::TimedOut { name, waited: Duration::from_millis(wait_ms.into()), state: None })
+            Outcome::TimedOut { grace_left_ms } if deadline == Time::NEVER => Err(Error::TimedOut {
+                name,
+                waited: Duration::from_millis(wait_ms.into()),
+                grace_left_ms,
+                state: None,
+            }),
+            Outcome::TimedOut { grace_left_ms } => {
+                Err(Error::TimedOut { name, waited: self.lock.wait, grace_left_ms, state: None })
             }
-            Outcome::TimedOut => Err(Error::TimedOut { name, waited: self.lock.wait, state: None }),
             other => Err(unexpected_outcome("acquiring a lease", &other)),
         }
     }

@@ -227,8 +227,8 @@ impl Lock {
 
     /// Acquires the lock without queueing, or returns `None` if it is taken.
     ///
-    /// In the grace period after a restore, every lock appears taken. To log that, one failed try per
-    /// namespace and minute also reads the lock, which takes at most 500 ms.
+    /// In the grace period after a restore, every lock appears taken. One failed try per namespace and minute
+    /// logs a warning with the time left.
     ///
     /// # Errors
     /// Fails if the options are invalid, or the cluster does not respond within
@@ -237,7 +237,7 @@ impl Lock {
     pub async fn try_acquire(&self) -> Result<Option<LockGuard>, Error> {
         match self.acquire_all(Duration::ZERO).await {
             Err(error) if error.kind() == ErrorKind::Busy => {
-                self.client.warn_of_grace_period(&error, !self.wait.is_zero()).await;
+                self.client.warn_of_grace_period(&error);
                 Ok(None)
             }
             result => result.map(Some),
@@ -369,7 +369,8 @@ impl Lock {
         let cutoff = retries.cutoff(deadline);
         let operation = || format!("acquiring {name}");
         let no_response = |cause: String| retries.describe_silence(self.wait, &cause);
-        let timed_out = || Error::TimedOut { name: name.to_owned(), waited: self.wait, state: None };
+        let timed_out =
+            || Error::TimedOut { name: name.to_owned(), waited: self.wait, grace_left_ms: 0, state: None };
         let unavailable = |last_error| Err(Error::Unavailable { operation: operation(), last_error });
         let session = match self.with_deadline(cutoff, self.client.session(name)).await {
             // No acquire was sent, and an unconfirmed session expires on its own.

@@ -95,6 +95,10 @@ pub(crate) enum Command {
     LastError {
         reply: ReplySender<String>,
     },
+    #[cfg(feature = "admin")]
+    HasFoundEmptyNode {
+        reply: ReplySender<bool>,
+    },
     /// Drops `reply` when a connection or an attempt next ends.
     AwaitDisconnect {
         reply: ReplySender<()>,

@@ -35,7 +35,6 @@ pub(crate) fn describe_io(_error: &io::Error) -> Option<String> {
     None
 }
 
-/// A plaintext client fails only one check of a TLS port.
-pub(crate) fn blames_local_credentials(description: &str) -> bool {
-    description.contains(lockstep_wire::hello::TLS_REQUIRED)
+pub(crate) fn blames_local_credentials(_error: &io::Error) -> bool {
+    false
 }

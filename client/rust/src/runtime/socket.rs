@@ -25,7 +25,12 @@ pub enum SocketEvent {
     /// The connection failed or closed, with the reason.
     Closed(String),
     /// Like `Closed`, but caused by a TLS error.
-    TlsFailed(String),
+    TlsFailed {
+        /// The description of the error.
+        reason: String,
+        /// Whether the local credentials are at fault.
+        is_local: bool,
+    },
 }
 
 /// Sockets are polled in rotation, so that a busy watch connection cannot starve keep-alives.
@@ -109,7 +114,10 @@ impl Sockets {
                     let event = result.unwrap_or_else(|error| {
                         self.disconnect(connection);
                         match tls::describe_io(&error) {
-                            Some(reason) => SocketEvent::TlsFailed(reason),
+                            Some(reason) => SocketEvent::TlsFailed {
+                                reason,
+                                is_local: tls::blames_local_credentials(&error),
+                            },
                             None if error.kind() == io::ErrorKind::UnexpectedEof => {
                                 SocketEvent::Closed("the member closed the connection".to_owned())
                             }

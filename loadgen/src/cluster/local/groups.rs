@@ -7,7 +7,7 @@ use lockstep_local::cluster::{Cluster, NodeSpec, config, free_port};
 use lockstep_local::process::Process;
 use lockstep_wire::CellSet;
 
-use super::{Options, configure, ensure_running};
+use super::{NODE_CONFIG, Options, configure, ensure_running};
 
 /// A move takes three membership changes per cell and node, one after another.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
@@ -37,7 +37,7 @@ fn prepare(cluster: &Cluster, options: &Options) -> anyhow::Result<NodeSpec> {
     let id = u16::try_from(cluster.nodes.len() + 1)?;
     let node = NodeSpec::new(cluster.directory.path(), id, free_port(), free_port());
     let mut settings = format!(
-        "cluster.cells = {}\ncluster.shards = {}\ncluster.segment_mib = {}\n",
+        "{NODE_CONFIG}\ncluster.cells = {}\ncluster.shards = {}\ncluster.segment_mib = {}\n",
         cluster.layout.cells,
         cluster.layout.shards,
         options.segment_mib()

@@ -112,7 +112,7 @@ pub(super) async fn acquire(mut api: Api, request: &AcquireRequest) -> Outcome {
             holders: grant.holders,
             is_release_requested: grant.release_requested,
         }),
-        Ok(None) => Outcome::TimedOut,
+        Ok(None) => Outcome::TimedOut { grace_left_ms: 0 },
         Err(failure) => {
             if matches!(failure, Failure::OutcomeUnknown { .. }) {
                 let cancel =

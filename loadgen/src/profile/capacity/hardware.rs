@@ -4,6 +4,7 @@
 use std::fmt;
 
 use lockstep_core::STATE_BYTES_MAX;
+use lockstep_core::memory::{PEAK_PERCENT, SYSTEM_MIB, reserve_mib};
 use lockstep_wal::RECOMMENDED_SEGMENTS;
 use lockstep_wal::layout::SEGMENT_BYTES_DEFAULT;
 use serde::Serialize;
@@ -19,14 +20,10 @@ const SECONDS_PER_DAY: f64 = 86_400.0;
 const GROUP_SIZE_MIN: u32 = 3;
 /// The cores that a node leaves to interrupts and its other threads.
 const RESERVED_CORES: u32 = 2;
-/// An allowance for the kernel, its socket buffers and system services.
-const SYSTEM_MIB: u32 = 2_048;
-/// The server's default for `cell_memory_mib`.
-const DEFAULT_QUOTA_MIB: f64 = STATE_BYTES_MAX as f64 / MIB;
+/// The highest value that the server chooses for `cell_memory_mib` by itself.
+const DEFAULT_QUOTA_MIB_MAX: f64 = STATE_BYTES_MAX as f64 / MIB;
 /// The suggested `cell_memory_mib` is a multiple of this.
 const QUOTA_STEP_MIB: u32 = 64;
-/// A cell's state can reach this multiple of its quota (`docs/design/shard.md`).
-const PEAK_PER_QUOTA: f64 = 2.5;
 const SNAPSHOTS_PER_CELL_MAX: u32 = 4;
 
 /// The evidence for a quantity.
@@ -90,10 +87,6 @@ pub(super) struct Hardware {
     disk_writes_gb_per_day: Quantity,
     /// The setting that `memory_gib` and `disk_gib` assume.
     cell_memory_mib: u32,
-    /// The memory needed with the server's default for that setting.
-    default_quota_memory_gib: u32,
-    /// The disk needed with that default.
-    default_quota_disk_gib: u32,
     /// The measured state of the largest cell, multiplied by the measured number of cells.
     state_mib: u32,
 }
@@ -119,7 +112,6 @@ impl Hardware {
             quota_mib: quota_mib(state_mib, sizing.cells),
             resident_mib: rounded_up(evidence.highest(|node| node.memory_mib)),
         };
-        let default_node = Node { quota_mib: rounded_up(DEFAULT_QUOTA_MIB), ..node };
         Hardware {
             machines: Quantity {
                 value: sizing.groups * group_size,
@@ -146,8 +138,6 @@ impl Hardware {
                 derivation: format!("{disk_mib_per_second:.1} MiB/s of WAL and snapshots, all day"),
             },
             cell_memory_mib: node.quota_mib,
-            default_quota_memory_gib: default_node.memory_gib().value,
-            default_quota_disk_gib: default_node.disk_gib().value,
             state_mib: rounded_up(state_mib),
         }
     }
@@ -159,11 +149,11 @@ impl Hardware {
 }
 
 /// Returns the `cell_memory_mib` for `state_mib` in the whole cluster. Real namespaces are uneven, so up to
-/// the default quota, any one cell has room for all of it.
+/// the highest default, any one cell has room for all of it.
 fn quota_mib(state_mib: f64, cells: u32) -> u32 {
     let whole_mib = state_mib / FULLNESS_MAX;
     let even_mib = whole_mib / f64::from(cells);
-    rounded_up(whole_mib.clamp(1.0, DEFAULT_QUOTA_MIB).max(even_mib)).next_multiple_of(QUOTA_STEP_MIB)
+    rounded_up(whole_mib.clamp(1.0, DEFAULT_QUOTA_MIB_MAX).max(even_mib)).next_multiple_of(QUOTA_STEP_MIB)
 }
 
 /// A node of the layout. It is sized for full cells, which no run measures.
@@ -179,24 +169,14 @@ struct Node {
 
 impl Node {
     fn cell_peak_mib(self) -> u32 {
-        rounded_up(f64::from(self.quota_mib) * PEAK_PER_QUOTA)
-    }
-
-    /// Returns the memory for everything but state. The Helm chart reserves the same.
-    fn reserve_mib(self) -> u32 {
-        // TLS doubles the client buffers.
-        let buffers_mib = 2 * (64 * self.shards).max(256);
-        let caches_mib = 32 * self.shards;
-        let watches_mib = 256;
-        let program_mib = 96;
-        buffers_mib + caches_mib + watches_mib + program_mib
+        (self.quota_mib * PEAK_PERCENT).div_ceil(100)
     }
 
     fn memory_gib(self) -> Quantity {
         // Verifying a backup or installing a snapshot builds a second copy of a cell's table.
         let tables = self.cells + 1;
         let peak_mib = self.cell_peak_mib();
-        let reserve_mib = self.reserve_mib();
+        let reserve_mib = reserve_mib(self.shards);
         let resident_mib = self.resident_mib;
         let process_mib = (tables * peak_mib + reserve_mib).max(resident_mib);
         Quantity {
@@ -248,15 +228,6 @@ impl fmt::Display for Hardware {
              for {} MiB of measured state without values or waiters.",
             self.cell_memory_mib,
             grouped(self.state_mib)
-        )?;
-        if f64::from(self.cell_memory_mib) < DEFAULT_QUOTA_MIB {
-            write!(
-                f,
-                "\nWith the default of {DEFAULT_QUOTA_MIB}, a machine needs {} GiB of memory and {} GiB \
-                 of disk.",
-                self.default_quota_memory_gib, self.default_quota_disk_gib
-            )?;
-        }
-        Ok(())
+        )
     }
 }

@@ -120,7 +120,7 @@ fn lock_is_held_for_hold_ms() {
 #[test]
 fn client_backs_off_after_failure() {
     let mut harness = Harness::contending(1, 0);
-    harness.finish(0, Outcome::TimedOut);
+    harness.finish(0, Outcome::TimedOut { grace_left_ms: 0 });
     assert_eq!(harness.recorder().errors("TIMED_OUT"), 1);
     harness.tick();
     assert!(matches!(harness.state(0), State::Waiting), "still backing off");

@@ -3,7 +3,6 @@
 use clap::Args;
 use lockstep_client::Error;
 use lockstep_inspect::health::{self, Health};
-use lockstep_inspect::status;
 use tokio::time::{Instant, timeout_at};
 
 use crate::connection::ClusterArgs;
@@ -37,7 +36,7 @@ pub(crate) async fn run(args: HealthArgs) -> Result<u8, Error> {
             print_stderr(&error.to_string());
             return Ok(exit::HEALTH_UNKNOWN);
         }
-        Err(error) => Health::unreachable(&args.cluster.endpoints, &status::error_cause(&error)),
+        Err(error) => Health::unreachable(&args.cluster.endpoints, &error),
     };
     _ = timeout_at(end, health.name_largest_users(&args.cluster)).await;
     print(&if args.json { health.as_json().to_string() } else { health.describe() });

@@ -352,8 +352,9 @@ async fn acquire(args: &LockArgs, name: &str, client: &Client, wait: &mut Wait) 
             Err(Error::WrongCell { .. }) => {
                 print_stderr(&format!("the namespace of {name} was moved; waiting for it again"))
             }
-            Err(Error::TimedOut { name, waited, state }) => {
-                return Err(Error::TimedOut { name, waited: args.options.wait().unwrap_or(waited), state });
+            Err(Error::TimedOut { name, waited, grace_left_ms, state }) => {
+                let waited = args.options.wait().unwrap_or(waited);
+                return Err(Error::TimedOut { name, waited, grace_left_ms, state });
             }
             outcome => return outcome,
         }

@@ -9,7 +9,7 @@ use lockstep_wire::entry::{AdminCommand, Command};
 use lockstep_wire::peer::TransferRequest;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Kind, Need, kind};
-use lockstep_wire::{Epoch, FeatureLevel, Incarnation, MemberChange, NodeId, Status};
+use lockstep_wire::{Epoch, FeatureLevel, Incarnation, MIXED_RESTORE_ADVICE, MemberChange, NodeId, Status};
 
 use super::Cell;
 use super::access::authentication::ON_DENY_LIST;
@@ -53,9 +53,23 @@ impl Cell {
     }
 
     /// Explains why a peer with this node id and incarnation is not accepted as that member, or returns
-    /// `None` if it is.
-    pub fn incarnation_conflict(&self, node: NodeId, incarnation: Incarnation) -> Option<String> {
+    /// `None` if it is. `epoch` is that of the peer's state, or 0 if it is unknown.
+    pub fn incarnation_conflict(
+        &self,
+        node: NodeId,
+        incarnation: Incarnation,
+        epoch: Epoch,
+    ) -> Option<String> {
         let reason = self.raft.incarnation_conflict(node, incarnation)?;
+        if let Some(old_epoch) = self.epoch().filter(|own| *own < epoch) {
+            let old = self.config.node;
+            return Some(format!(
+                "node {node} was restored with epoch {epoch}, but node {old} still has the data of epoch \
+                 {old_epoch}; `lockstep health` names all nodes on each side. If the restore was intended, \
+                 stop node {old}, keep its data, and restore it too. If it was a mistake, stop node {node}. \
+                 {MIXED_RESTORE_ADVICE}"
+            ));
+        }
         Some(rejection_message(self.config.cell, node, reason))
     }
 

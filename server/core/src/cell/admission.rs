@@ -63,6 +63,8 @@ impl Cell {
         if self.lacks_space_for(call.class, command, now) {
             let detail = if self.raft.has_space(now) {
                 "this cell is at its memory quota; release locks or raise cell_memory_mib"
+            } else if self.health.is_directory_lost {
+                "the leader's data directory is gone"
             } else {
                 "this cell is out of disk space"
             };

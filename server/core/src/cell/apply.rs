@@ -393,7 +393,7 @@ pub(crate) fn send_response(cell: &Cell, call: Call, response: Response, fx: &mu
     let reply = match response {
         Response::Granted(grant) => Reply::Granted(grant),
         Response::Queued { position } => Reply::Queued { position },
-        Response::TimedOut => Reply::TimedOut,
+        Response::TimedOut => Reply::TimedOut { grace_left_ms: cell.grace_left_ms(call) },
         Response::Cancelled => Reply::Cancelled,
         Response::Lost { token, reason } => Reply::Lost { token, reason },
         Response::Done => Reply::Done,

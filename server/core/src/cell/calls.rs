@@ -27,7 +27,7 @@ pub(crate) struct Call {
     /// The request's frame kind.
     pub(crate) kind: u16,
     pub(crate) class: Class,
-    /// The namespace that the request writes to, for its metrics.
+    /// The namespace that the request writes to, for its metrics and its grace period.
     pub(crate) namespace: Option<NamespaceKey>,
     /// When the request arrived, or when it entered the wait queue.
     pub(crate) since: RequestTime,

@@ -322,6 +322,11 @@ impl Cell {
         self.raft.on_wal_progress(at);
     }
 
+    /// Records when the bulk lane from this cell's leader last delivered bytes to the shard, for any cell.
+    pub fn on_bulk_progress(&mut self, at: Option<Time>) {
+        self.raft.on_bulk_progress(at);
+    }
+
     fn on_acquire(
         &mut self,
         call: Call,

@@ -9,6 +9,7 @@ use lockstep_wire::{NodeId, Rows};
 
 use super::Cell;
 use super::calls::Call;
+use crate::activity::NamespaceKey;
 use crate::effect::Effects;
 use crate::raft::Stall;
 use crate::time::{Span, Time};
@@ -20,6 +21,8 @@ pub(crate) struct NodeHealth {
     pub(crate) tls_warning: String,
     /// See [`crate::Input::BackupWarning`].
     pub(crate) backup_warning: String,
+    /// See [`crate::Input::BackupWarning`].
+    pub(crate) is_rolled_back: bool,
     /// See [`crate::Input::DirectoryLost`].
     pub(crate) is_directory_lost: bool,
     /// See [`crate::Input::DuplicateNode`].
@@ -65,6 +68,15 @@ impl Cell {
         self.table.grace.periods.default_ms() > 0 || self.grace_exceptions().next().is_some()
     }
 
+    /// The rest of the grace period of the namespace that `call` writes to, or 0 if the caller may not lock
+    /// there.
+    pub(crate) fn grace_left_ms(&self, call: Call) -> u32 {
+        let Some(key @ NamespaceKey::Hash(_)) = call.namespace else { return 0 };
+        let periods = &self.table.grace.periods;
+        let own = periods.exceptions().find(|(namespace, _)| NamespaceKey::of(namespace) == key);
+        self.table.period_left_ms(own.map_or(periods.default_ms(), |(_, period_ms)| period_ms))
+    }
+
     /// This cell's namespaces that have their own grace period. The table also lists those of other cells.
     fn grace_exceptions(&self) -> impl Iterator<Item = GraceRow<'_>> {
         let exceptions = self.table.grace.periods.exceptions();
@@ -93,6 +105,7 @@ impl Cell {
                     is_voter: member.is_voter,
                     is_reachable: self.raft.is_reachable(member.node, now),
                     is_stalled: self.raft.is_stalled(Stall::Member(member.node)),
+                    is_catching_up: self.raft.is_catching_up(member.node),
                     is_probe_lost: self.health.lost_probes.contains(&member.node),
                     matched: if is_self { self.raft.durable() } else { progress },
                     address: self.members().client_address(member.node),
@@ -113,6 +126,7 @@ impl Cell {
             shard: self.config.shard,
             tls_warning: &self.health.tls_warning,
             backup_warning: &self.health.backup_warning,
+            is_rolled_back: self.health.is_rolled_back,
             lineage: self.lineage(),
             term: self.raft.term(),
             leader,

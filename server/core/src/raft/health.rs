@@ -2,6 +2,10 @@
 //!
 //! Heartbeats bypass the disk and the entry stream, so they do not prove that a cell can commit. Commits and
 //! members are stalled only if they make no progress at all, however large the backlog.
+//!
+//! On a slow link, a follower's indexes can stand still while it receives a snapshot, a large append, or the
+//! appends of other cells that share the link. It is then *catching up*. That is not reported as a stall, but
+//! the follower is equally unfit to count towards a quorum or to lead.
 
 use lockstep_wire::{LogIndex, NodeId};
 
@@ -27,7 +31,10 @@ pub enum Stall {
 pub(super) struct Watchdog {
     /// The index, and when it was first seen waiting at that value.
     waiting: Option<(LogIndex, Time)>,
+    /// The index is overdue, and nothing is arriving that could advance it.
     is_stalled: bool,
+    /// The index is overdue, but the follower is receiving.
+    is_catching_up: bool,
 }
 
 impl Watchdog {
@@ -46,26 +53,53 @@ impl Raft {
         match stall {
             Stall::Commit => self.commit_watchdog.is_stalled,
             Stall::Disk => self.is_disk_stalled,
-            Stall::Member(node) => {
-                self.is_leader()
-                    && self.peers.iter().any(|peer| peer.node == node && peer.progress.watchdog.is_stalled)
-            }
+            Stall::Member(node) => self.member_watchdog(node).is_some_and(|watchdog| watchdog.is_stalled),
         }
+    }
+
+    /// Whether `node` is catching up over a slow link. A follower knows this only of itself.
+    pub fn is_catching_up(&self, node: NodeId) -> bool {
+        if node == self.config.node {
+            return self.commit_watchdog.is_catching_up;
+        }
+        self.member_watchdog(node).is_some_and(|watchdog| watchdog.is_catching_up)
+    }
+
+    fn member_watchdog(&self, node: NodeId) -> Option<&Watchdog> {
+        let peer_index = self.find_peer(node).filter(|_| self.is_leader())?;
+        Some(&self.peers[peer_index].progress.watchdog)
+    }
+
+    pub(crate) fn on_bulk_progress(&mut self, at: Option<Time>) {
+        self.bulk_received_at = at;
+    }
+
+    /// Whether the leader's entries or snapshots are arriving, and this follower can store them.
+    pub(super) fn is_receiving(&self, now: Time) -> bool {
+        self.bulk_received_at.is_some_and(|at| now.since(at) <= self.stall_timeout())
+            && !self.is_disk_stalled
+            && !self.is_low_on_space
+    }
+
+    fn stall_timeout(&self) -> Span {
+        Span(self.config.election_max.0.saturating_mul(STALL_TIMEOUTS))
     }
 
     pub(crate) fn on_wal_progress(&mut self, at: Time) {
         self.durability.on_progress(at);
     }
 
-    /// Whether `node`, which may be this leader, has stopped storing entries.
-    pub(crate) fn is_member_stalled(&self, node: NodeId) -> bool {
-        self.is_stalled(if node == self.config.node { Stall::Disk } else { Stall::Member(node) })
+    /// Whether `node`, which may be this leader, has stored no entries for too long, even if it is catching
+    /// up.
+    pub(crate) fn is_member_overdue(&self, node: NodeId) -> bool {
+        let stall = if node == self.config.node { Stall::Disk } else { Stall::Member(node) };
+        self.is_stalled(stall) || self.is_catching_up(node)
     }
 
     /// Reports stalls that began or ended. Call this after an iteration's inputs, so that progress made
     /// during a slow iteration is counted.
     pub(crate) fn detect_stalls(&mut self, now: Time, fx: &mut Effects) {
-        let timeout = Span(self.config.election_max.0.saturating_mul(STALL_TIMEOUTS));
+        let timeout = self.stall_timeout();
         let mut update =
             |stall, flag: &mut bool, is_stalled| match (std::mem::replace(flag, is_stalled), is_stalled) {
                 (false, true) => fx.push(Effect::Report(Report::Stalled(stall))),
@@ -74,7 +108,12 @@ impl Raft {
             };
         update(Stall::Disk, &mut self.is_disk_stalled, self.durability.is_hung(now, timeout));
         let waited = self.commit_watchdog.observe(self.expects_commit(now).then_some(self.committed), now);
-        update(Stall::Commit, &mut self.commit_watchdog.is_stalled, waited > timeout);
+        let lags_leader = !self.is_leader()
+            && self.has_quorum_contact(now)
+            && self.leader_commit.is_some_and(|(index, _)| index > self.committed);
+        let is_receiving = lags_leader && self.is_receiving(now);
+        self.commit_watchdog.is_catching_up = waited > timeout && is_receiving;
+        update(Stall::Commit, &mut self.commit_watchdog.is_stalled, waited > timeout && !is_receiving);
         if !self.is_leader() {
             return;
         }
@@ -82,12 +121,16 @@ impl Raft {
             let is_reachable = self.is_reachable(self.peers[peer_index].node, now);
             let peer = &mut self.peers[peer_index];
             let matched = peer.progress.matched;
+            let has_sent = peer.progress.awaits_acknowledgement()
+                || self.leadership.snapshot_transfer.is_some_and(|transfer| transfer.to() == peer.node);
+            let is_receiving = is_reachable && has_sent && peer.progress.is_receiving;
             let watchdog = &mut peer.progress.watchdog;
             // Unreachable members are reported separately, but becoming unreachable is not a recovery.
             let is_watched = (peer.is_member && is_reachable) || watchdog.is_stalled;
             let waited =
                 watchdog.observe((is_watched && matched < self.log.last_index()).then_some(matched), now);
-            update(Stall::Member(peer.node), &mut watchdog.is_stalled, waited > timeout);
+            watchdog.is_catching_up = waited > timeout && is_receiving;
+            update(Stall::Member(peer.node), &mut watchdog.is_stalled, waited > timeout && !is_receiving);
         }
     }
 

@@ -136,13 +136,13 @@ impl Raft {
                 if lag > LAG_MAX || progress.waits_for_snapshot() {
                     return Err(MembershipError::NotCaughtUp { node: *node, lag });
                 }
-                if self.is_member_stalled(*node) {
+                if self.is_member_overdue(*node) {
                     return Err(MembershipError::Stalled(*node));
                 }
             }
             MemberChange::Remove { .. } => {}
         }
-        next.check_quorum(|node| self.is_reachable(node, now) && !self.is_member_stalled(node))?;
+        next.check_quorum(|node| self.is_reachable(node, now) && !self.is_member_overdue(node))?;
         // Checked last: suggest a leadership transfer only if the removal would then succeed.
         let node = self.config.node;
         if *change == (MemberChange::Remove { node }) { Err(MembershipError::IsLeader(node)) } else { Ok(()) }

@@ -24,6 +24,8 @@ pub(super) struct Progress {
     pub(super) has_responded: bool,
     /// As last reported in this term.
     pub(super) is_low_on_space: bool,
+    /// As last reported in this term.
+    pub(super) is_receiving: bool,
     /// Whether the follower has asked not to lead.
     pub(super) declines_leadership: bool,
     /// As last reported in this term.
@@ -66,6 +68,7 @@ impl Progress {
         self.has_responded = false;
         self.watchdog = Watchdog::default();
         self.is_low_on_space = false;
+        self.is_receiving = false;
         self.declines_leadership = false;
         self.candidacy = Candidacy::default();
         self.snapshot_retry_at = now;
@@ -151,6 +154,11 @@ impl Progress {
     /// Whether its match point is known, and it acknowledges entries in time.
     pub(super) fn is_keeping_up(&self) -> bool {
         !self.is_probing && !self.is_overdue
+    }
+
+    /// Whether an append that was sent to it is unanswered.
+    pub(super) fn awaits_acknowledgement(&self) -> bool {
+        self.waiting_since.is_some()
     }
 
     pub(super) fn is_probing(&self) -> bool {

@@ -139,7 +139,7 @@ impl Raft {
             && progress.matched.0 + LAG_MAX >= self.log.last_index().0
             // Heartbeats bypass the disk, so a slow or hung disk shows only as unacknowledged entries.
             && progress.is_keeping_up()
-            && !self.is_member_stalled(*node)
+            && !self.is_member_overdue(*node)
             && !progress.waits_for_snapshot()
             && !progress.is_low_on_space
             && !progress.declines_leadership

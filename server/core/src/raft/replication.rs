@@ -119,6 +119,7 @@ impl Raft {
                 committed,
                 leader_commit: self.commit_in_term().unwrap_or_default(),
                 is_low_on_space: false,
+                is_receiving: false,
                 declines_leadership: false,
                 candidacy: Candidacy::NONE,
             };
@@ -191,6 +192,7 @@ impl Raft {
                 committed: LogIndex(0),
                 leader_commit: LogIndex(0),
                 is_low_on_space,
+                is_receiving: self.is_receiving(now),
                 declines_leadership: self.declines_leadership || self.stop.is_some(),
                 candidacy: self.candidacy(now),
                 ..heartbeat
@@ -208,6 +210,7 @@ impl Raft {
             committed: LogIndex(0),
             leader_commit: LogIndex(0),
             is_low_on_space: false,
+            is_receiving: false,
             declines_leadership: false,
             candidacy: Candidacy::NONE,
         };
@@ -227,6 +230,7 @@ impl Raft {
         let progress = &mut self.peers[peer_index].progress;
         progress.on_contact(now);
         progress.is_low_on_space = heartbeat.is_low_on_space;
+        progress.is_receiving = heartbeat.is_receiving;
         progress.declines_leadership = heartbeat.declines_leadership;
         progress.candidacy = heartbeat.candidacy;
         progress.acked_round = progress.acked_round.max(heartbeat.round);

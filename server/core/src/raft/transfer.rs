@@ -74,7 +74,7 @@ impl Raft {
             && peer.quarantine.is_none()
             && self.is_active(peer_index)
             && !self.is_unresponsive(peer, now)
-            && !self.is_member_stalled(peer.node)
+            && !self.is_member_overdue(peer.node)
     }
 
     /// The responsive voters that need no snapshot.

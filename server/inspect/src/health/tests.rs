@@ -10,6 +10,7 @@ fn member(node: u16) -> MemberInfo {
         is_voter: true,
         is_reachable: true,
         is_stalled: false,
+        is_catching_up: false,
         is_probe_lost: false,
         matched: LogIndex(9_000),
         address: format!("n{node}:1"),
@@ -161,7 +162,7 @@ fn one_full_disk_is_degraded_and_a_majority_unavailable() {
     assert!(text.contains("2 of 3 voters are healthy"), "{text}");
     members.insert("n3:1".to_owned(), Ok(StatusInfo { is_low_on_space: true, ..status(3, "follower") }));
     let text = report(members, 2);
-    assert!(text.contains("only 1 of 3 voters are reachable and have disk space"), "{text}");
+    assert!(text.contains("only 1 of 3 voters are reachable and can extend their WAL"), "{text}");
 }
 
 #[test]
@@ -241,7 +242,7 @@ fn joining_node_suggests_members_add() {
 
 #[test]
 fn unreachable_cluster_is_unavailable() {
-    let health = Health::unreachable(&["n1:1".to_owned(), "n2:1".to_owned()], "refused");
+    let health = Health::unreachable(&["n1:1".to_owned(), "n2:1".to_owned()], &no_response().unwrap_err());
     let expected = "unavailable: no response\nno response from n1:1, n2:1 (refused)";
     assert_eq!(health.describe(), expected);
     assert_eq!(health.state().exit_code(), 2);
@@ -340,7 +341,7 @@ fn group_that_is_down_is_named() {
 
 #[test]
 fn restore_is_advised_only_if_most_of_a_silent_group_is_empty() {
-    let empty = || Err(Error::Unavailable { operation: String::new(), last_error: WAITING.to_owned() });
+    let empty = || Err(Error::NoData { operation: String::new(), last_error: String::new() });
     for wiped in 0..=3 {
         let reply = |node| if node <= wiped { empty() } else { no_response() };
         let text = report((1..=3).map(|node| (format!("n{node}:1"), reply(node))).collect(), 2);
@@ -367,4 +368,34 @@ fn groups_are_compared_with_each_other() {
 fn member_without_an_address_degrades_the_cluster() {
     let text = report(healthy_except(1, |leader| leader.members[2].address.clear()), 1);
     assert!(text.contains("does not know the address of node 3"), "{text}");
+}
+
+#[test]
+fn only_the_typed_result_is_a_rollback() {
+    let warn = |is_rolled_back| {
+        let members = healthy_except(2, |node| {
+            node.backup_warning = "/mnt/was rolled back: no such directory".to_owned();
+            node.is_rolled_back = is_rolled_back;
+        });
+        report(members, 1)
+    };
+    assert!(warn(true).starts_with("degraded: 1 cell available; rolled back\n"));
+    assert!(warn(false).starts_with("degraded: 1 cell available; backup failed\n"));
+}
+
+#[test]
+fn member_that_catches_up_is_neither_stalled_nor_healthy() {
+    let text = report(healthy_except(1, |leader| leader.members[2].is_catching_up = true), 1);
+    assert!(text.starts_with("degraded: 1 cell available; quorum at risk, member lagging\n"), "{text}");
+    assert!(text.contains("node 3 is still receiving") && !text.contains("stall"), "{text}");
+}
+
+#[test]
+fn lost_directory_is_not_a_full_disk() {
+    let members = healthy_except(2, |node| {
+        node.is_directory_lost = true;
+        node.is_low_on_space = true;
+    });
+    let text = report(members, 1);
+    assert!(text.contains("data directory lost") && !text.contains("disk"), "{text}");
 }

@@ -9,6 +9,7 @@ use lockstep_client::internal::{format_label, format_left};
 use lockstep_wire::{CellId, LogIndex, NodeId, ShardView};
 use serde_json::{Value, json};
 
+use super::restore::MixedRestore;
 use super::{
     COMMITS_STALLED, LAG_MAX, StatusReplies, error_cause, has_seen_bootstrap, is_joining, leader,
     leaderless_reason,
@@ -53,6 +54,7 @@ pub fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String
     };
     let shown: Vec<_> = members.iter().filter(is_shown).collect();
     let has_no_state = |status: &StatusInfo| status.role == "bootstrapping" && is_bootstrapped;
+    let mixed = MixedRestore::find(members);
     // A message spans all columns after the address, so those columns are aligned separately.
     let replies = shown.iter().filter_map(|(_, reply)| reply.as_ref().ok());
     let details =
@@ -60,6 +62,12 @@ pub fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String
     let mut details = table::align(details, &[0, ROLE_WIDTH]).into_iter();
     text += &table::indented(shown.iter().map(|(address, reply)| {
         let detail = match reply {
+            Ok(status) if mixed.as_ref().is_some_and(|mixed| mixed.restored.contains(&status.node)) => {
+                format!(
+                    "node {}  restored with epoch {}; run `lockstep health`",
+                    status.node, status.lineage.epoch
+                )
+            }
             Ok(status) if has_no_state(status) => {
                 format!("node {}  has no state for this cell (reformatted?); check its logs", status.node)
             }
@@ -189,6 +197,7 @@ pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "bootstrap_id":
                     status.lineage.is_bootstrapped().then(|| status.lineage.bootstrap_id.to_string()),
                 "backup_warning": (!status.backup_warning.is_empty()).then_some(&status.backup_warning),
+                "rolled_back": status.is_rolled_back,
                 "term": status.term.to_string(),
                 "leader": status.leader.0,
                 "committed": status.committed.to_string(),

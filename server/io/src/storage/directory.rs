@@ -40,7 +40,8 @@ impl DataDirectory {
     ///
     /// # Errors
     ///
-    /// Fails if `path` is not an accessible directory, or its files belong to another user.
+    /// Fails if `path` is not an accessible directory, its files belong to another user, or its file system is
+    /// read-only.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(path, flags, Mode::empty())?;
@@ -66,7 +67,7 @@ impl DataDirectory {
 
     fn open_file(&self, file: FileName, flags: OFlags) -> Result<OwnedFd, DiskError> {
         let flags = flags | OFlags::RDWR | OFlags::CLOEXEC;
-        retry(|| open_or_buffered(&self.directory, file.to_string(), flags))
+        retry_open(|| open_or_buffered(&self.directory, file.to_string(), flags))
     }
 
     fn file(&mut self, file: FileName) -> Result<(&OwnedFd, &mut AlignedBuf), DiskError> {
@@ -78,21 +79,28 @@ impl DataDirectory {
     }
 }
 
-/// Fails if this user may not open every file with `access`. Recovery would take such a file for a damaged
-/// one.
+/// Explains the two usual reasons why the files cannot be opened with `access`.
 pub(super) fn check_access(directory: &OwnedFd, access: OFlags) -> io::Result<()> {
     let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
     for (file, _) in list(directory).map_err(io::Error::other)? {
         let name = file.to_string();
-        if let Err(Errno::ACCESS) = rustix::fs::openat(directory, &name, flags, Mode::empty()) {
-            let stat = rustix::fs::statat(directory, &name, AtFlags::empty())?;
-            let message = format!(
-                "permission denied: files such as {name} belong to uid {}, with mode {:o}. \
-                 Run this as the server's user, who must own every file, with mode 600",
-                stat.st_uid,
-                stat.st_mode & 0o777
-            );
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+        match rustix::fs::openat(directory, &name, flags, Mode::empty()) {
+            Err(Errno::ACCESS) => {
+                let stat = rustix::fs::statat(directory, &name, AtFlags::empty())?;
+                let message = format!(
+                    "permission denied: files such as {name} belong to uid {}, with mode {:o}. \
+                     Run this as the server's user, who must own every file, with mode 600",
+                    stat.st_uid,
+                    stat.st_mode & 0o777
+                );
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+            }
+            Err(Errno::ROFS) => {
+                let message = "the file system is read-only; nothing was changed. If the kernel's log shows \
+                    that it was remounted after an error, repair it first. Then mount it read-write";
+                return Err(io::Error::new(io::ErrorKind::ReadOnlyFilesystem, message));
+            }
+            Ok(_) | Err(_) => {}
         }
     }
     Ok(())
@@ -114,6 +122,12 @@ pub(super) fn retry<T>(mut call: impl FnMut() -> rustix::io::Result<T>) -> Resul
     }
 }
 
+/// Like [`retry`], for a call that opens a file.
+pub(super) fn retry_open<T>(open: impl FnMut() -> rustix::io::Result<T>) -> Result<T, DiskError> {
+    retry(open)
+        .map_err(|error| if let DiskError::Io(errno) = error { DiskError::CannotOpen(errno) } else { error })
+}
+
 pub(super) fn assert_aligned(offset: u64, len: usize) {
     assert!(
         offset.is_multiple_of(BLOCK_BYTES as u64) && len.is_multiple_of(BLOCK_BYTES),
@@ -124,7 +138,7 @@ pub(super) fn assert_aligned(offset: u64, len: usize) {
 /// Lists the Lockstep files in the directory with their sizes.
 pub(super) fn list(directory: &OwnedFd) -> Result<Vec<(FileName, u64)>, DiskError> {
     let mut files = Vec::new();
-    for entry in Dir::read_from(directory).map_err(|errno| disk_error(&errno.into()))? {
+    for entry in retry_open(|| Dir::read_from(directory))? {
         let entry = entry.map_err(|errno| disk_error(&errno.into()))?;
         let Some(file) = entry.file_name().to_str().ok().and_then(FileName::parse) else { continue };
         match retry(|| rustix::fs::statat(directory, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)) {

@@ -20,7 +20,9 @@ use lockstep_wire::{CellId, LogIndex};
 use memmap2::{Advice, MmapOptions, MmapRaw};
 use rustix::fs::{Mode, OFlags};
 
-use super::directory::{BOUNCE_BYTES, assert_aligned, check_access, list, lock_with_retry, read_at, retry};
+use super::directory::{
+    BOUNCE_BYTES, assert_aligned, check_access, list, lock_with_retry, read_at, retry_open,
+};
 use super::{disk_error, open_or_buffered};
 use crate::aligned::AlignedBuf;
 
@@ -131,7 +133,7 @@ impl ReadOnlyDirectory {
 
     fn open_file(&self, file: FileName, extra_flags: OFlags) -> Result<OwnedFd, DiskError> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | extra_flags;
-        retry(|| open_or_buffered(&self.directory, file.to_string(), flags))
+        retry_open(|| open_or_buffered(&self.directory, file.to_string(), flags))
     }
 }
 

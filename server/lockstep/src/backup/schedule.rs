@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use lockstep_inspect::health::reports_rollback;
+use lockstep_cli::exit;
 use lockstep_node::status::StatusHandle;
 use lockstep_node::{BackupStats, NodeError};
 use lockstep_tls::ServerOptions;
@@ -158,7 +158,7 @@ fn lockstep(arguments: &[OsString]) -> Command {
 pub(crate) fn start(config: BackupConfig, cells: u16, node: StatusHandle) -> Result<(), NodeError> {
     let kernel = NodeError::kernel("cannot start the backup thread");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(kernel)?;
-    let scheduler = Scheduler { config, cells, node, stats: BackupStats::default(), warning: String::new() };
+    let scheduler = Scheduler { config, cells, node, stats: BackupStats::default(), error: None };
     scheduler.node.ingress.backups.send_replace(Some(scheduler.stats));
     let thread = std::thread::Builder::new().name("backup".to_owned());
     thread.spawn(move || runtime.block_on(scheduler.run())).map(drop).map_err(kernel)
@@ -175,12 +175,21 @@ enum Duty {
     Unknown,
 }
 
+/// Why a scheduled backup failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct BackupError {
+    message: String,
+    /// Whether the store shows that the cluster was rolled back.
+    is_rolled_back: bool,
+}
+
 struct Scheduler {
     config: BackupConfig,
     cells: u16,
     node: StatusHandle,
     stats: BackupStats,
-    warning: String,
+    /// The failure that the node reports.
+    error: Option<BackupError>,
 }
 
 impl Scheduler {
@@ -194,7 +203,7 @@ impl Scheduler {
                 }
                 // The next leader reports its own failures.
                 Duty::Idle => {
-                    self.set_warning(String::new());
+                    self.set_error(None);
                     due = Instant::now();
                 }
                 Duty::Leader(_) | Duty::Unknown => {}
@@ -222,8 +231,11 @@ impl Scheduler {
     /// Saves a backup unless one started within `period`, and returns the time until the next attempt.
     async fn attempt(&mut self, period: Duration) -> Duration {
         let started = Instant::now();
-        let outcome =
-            self.run_child(period).await.and_then(|output| output.as_ref().map(parse_report).transpose());
+        // Only a new backup shows that a rollback is over.
+        let output = self.run_child(if self.stats.is_rolled_back { Duration::ZERO } else { period }).await;
+        let code = output.as_ref().ok().and_then(|output| output.as_ref()?.status.code());
+        let is_rolled_back = code == Some(exit::ROLLED_BACK.into());
+        let outcome = output.and_then(|output| output.as_ref().map(parse_report).transpose());
         let delay = match outcome {
             Ok(None) => Duration::ZERO,
             Ok(Some(report)) => {
@@ -237,14 +249,17 @@ impl Scheduler {
                     let deleted = report["deleted"].as_array().map(Vec::len);
                     tracing::info!(url, bytes = self.stats.newest_bytes, deleted, "saved a backup");
                 }
-                self.set_warning(String::new());
+                self.set_error(None);
                 let age = (UNIX_EPOCH + Duration::from_millis(self.stats.newest_ms)).elapsed();
                 period.saturating_sub(age.unwrap_or_default())
             }
-            Err(error) => {
-                tracing::warn!(error, "scheduled backup failed");
+            Err(message) => {
+                tracing::warn!(error = message, "scheduled backup failed");
                 self.stats.failed += 1;
-                self.set_warning(error);
+                // Another failure must not hide a rollback.
+                if is_rolled_back || !self.stats.is_rolled_back {
+                    self.set_error(Some(BackupError { message, is_rolled_back }));
+                }
                 self.config.interval.min(RETRY_DELAY)
             }
         };
@@ -284,12 +299,13 @@ impl Scheduler {
         cancelled
     }
 
-    fn set_warning(&mut self, warning: String) {
-        if warning != self.warning {
-            self.stats.is_rolled_back = reports_rollback(&warning);
+    fn set_error(&mut self, error: Option<BackupError>) {
+        if error != self.error {
+            self.stats.is_rolled_back = error.as_ref().is_some_and(|error| error.is_rolled_back);
             self.node.ingress.backups.send_replace(Some(self.stats));
-            self.node.ingress.set_backup_warning(&warning);
-            self.warning = warning;
+            let message = error.as_ref().map_or("", |error| &error.message);
+            self.node.ingress.set_backup_warning(message, self.stats.is_rolled_back);
+            self.error = error;
         }
     }
 }

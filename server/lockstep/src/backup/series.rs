@@ -18,7 +18,7 @@ use lockstep_wire::{CellId, ClusterId, Epoch, LogIndex};
 
 use super::format::BackupHeader;
 use super::listing::{Backup, Entry, VERIFIED, identify};
-use super::store::{Store, StoreError};
+use super::store::{ErrorKind, Store, StoreError};
 use super::url::ObjectUrl;
 
 /// The name of the marker that closes a series after a rollback.
@@ -141,12 +141,13 @@ impl Series {
     }
 
     fn rollback_error(&self) -> StoreError {
-        StoreError::other(format!(
+        let message = format!(
             "this cluster, or a copy of it, was rolled back, and may grant locks that are still held: a cell \
              had older state than a backup in {}. No backup was added or deleted. \
              See \"A cluster was rolled back\" in the runbook",
             self.directory
-        ))
+        );
+        StoreError { kind: ErrorKind::RolledBack, message }
     }
 
     /// Fails if the prefix shows that this cluster's tokens went back, or that it was rolled back.

@@ -23,6 +23,8 @@ pub(crate) enum ErrorKind {
     Denied,
     /// The store returned other data than was uploaded.
     Corrupt,
+    /// The store shows that the cluster has had newer state than it has now.
+    RolledBack,
     Other,
 }
 

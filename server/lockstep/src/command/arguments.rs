@@ -64,7 +64,7 @@ fn help_template(root: &clap::Command) -> String {
 /// Parses a command line. A request for help or the version is returned as an error.
 pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
     let mut root = definition();
-    let matches = root.try_get_matches_from_mut(words).map_err(abbreviate_input)?;
+    let matches = root.try_get_matches_from_mut(words).map_err(abbreviate_input).map_err(explain_unlock)?;
     let mut leaf_name = "";
     let mut leaf = &matches;
     while let Some(subcommand) = leaf.subcommand() {
@@ -88,6 +88,20 @@ fn abbreviate_input(mut error: clap::Error) -> clap::Error {
         if let Some(ContextValue::String(text)) = error.get(kind) {
             error.insert(kind, ContextValue::String(lockstep_client::internal::abbreviate(text)));
         }
+    }
+    error
+}
+
+/// Replaces the suggestion for `lockstep unlock`, which would otherwise be `lock`.
+fn explain_unlock(mut error: clap::Error) -> clap::Error {
+    if matches!(error.get(ContextKind::InvalidSubcommand), Some(ContextValue::String(name)) if name == "unlock")
+    {
+        let tips = [
+            "to ask another holder to release its lock, see `lockstep revoke --help`",
+            "to release your own lease, see `lockstep lease release --help`",
+        ];
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips.map(Into::into).into()));
     }
     error
 }

@@ -122,8 +122,8 @@ fn print_banner(
         std::io::stdout(),
         "lockstep {}: {}, {}, data in {}{}\nendpoints: {endpoints}\nproxy: {url}\n\
          dashboard: http://{dashboard}\n\n\
-         Try this in another terminal:\n  {command} lock{option} /ls/demo/job -- sh -c 'echo token \
-         $LOCKSTEP_TOKEN'\n  {command} status{option}\n\n\
+         Try this in another terminal:\n  {command} lock{option} /ls/demo/job -- sh -c 'echo fence \
+         $LOCKSTEP_FENCE'\n  {command} status{option}\n\n\
          Press Ctrl-C to stop.",
         env!("CARGO_PKG_VERSION"),
         pluralize(shape.replicas, "replica"),

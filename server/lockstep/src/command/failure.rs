@@ -39,6 +39,7 @@ impl From<StoreError> for Failure {
         let code = match error.kind {
             ErrorKind::Denied => exit::DENIED,
             ErrorKind::Corrupt => exit::CORRUPT,
+            ErrorKind::RolledBack => exit::ROLLED_BACK,
             ErrorKind::Gone | ErrorKind::Other => exit::FAILED,
         };
         Failure { message: error.message, code }

@@ -27,8 +27,8 @@ use sha2::{Digest, Sha256};
 
 use self::epoch::{EpochArgs, choose_epoch, claim_epoch, epoch_option};
 use self::grace::{
-    Choices, Grace, SavedDelays, SavedLeases, describe_age, describe_periods, parse_grace, periods_json,
-    warn_if_too_short,
+    Choices, Grace, PolicyVersions, SavedDelays, SavedLeases, describe_age, describe_periods, parse_grace,
+    periods_json, warn_if_too_short,
 };
 use self::source::{Source, Sources};
 use self::survivors::Survivors;
@@ -82,8 +82,8 @@ pub(crate) struct RestoreArgs {
     /// backup.
     #[arg(long)]
     drill: bool,
-    /// Restore although nodes of the cluster are running. They halt if they reach a restored node, and grant
-    /// the same locks until then.
+    /// Restore although nodes of the cluster are running. They halt if they reach the restored cluster after
+    /// it has started, and grant the same locks until then.
     #[arg(long, conflicts_with = "drill")]
     ignore_running_nodes: bool,
     /// Number of shards. May differ between nodes (default: `cluster.shards`).
@@ -337,7 +337,8 @@ async fn check_survivors(
     match survivors.running() {
         Some(nodes) if args.ignore_running_nodes => {
             print_stderr(&format!(
-                "warning: these nodes grant the same locks, and halt if they reach a restored node:\n{nodes}"
+                "warning: these nodes grant the same locks, and halt only if they reach the restored \
+                 cluster after it has started:\n{nodes}"
             ));
         }
         Some(nodes) => {
@@ -390,6 +391,7 @@ struct Survey {
     /// An empty table with the highest policy version and the longest leases.
     common: Table,
     choices: Choices,
+    policies: PolicyVersions,
     leases: SavedLeases,
     delays: SavedDelays,
     /// The Unix time of the oldest restored state in milliseconds, or 0 if it is unknown.
@@ -405,6 +407,7 @@ fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
         routes: RestoredRoutes::default(),
         common: unknown_table(),
         choices: Choices::default(),
+        policies: PolicyVersions::default(),
         leases: SavedLeases::default(),
         delays: SavedDelays::default(),
         saved_ms: u64::MAX,
@@ -420,10 +423,13 @@ fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
         let path = source.path.clone();
         survey.routes.add(&newest);
         survey.add(&newest);
+        survey.policies.add(&path, &newest);
         survey.saved_ms = survey.saved_ms.min(newest.wall_ms());
         for (source, id) in sources.snapshots_of(cell) {
             if source.path != path && source.file.header().epoch() == newest.epoch() {
-                survey.add(&load_table(source, cell, id)?);
+                let older = load_table(source, cell, id)?;
+                survey.add(&older);
+                survey.policies.add(&source.path, &older);
             }
         }
     }
@@ -442,7 +448,12 @@ impl Survey {
 
     fn describe(&self) -> String {
         let choices = self.choices.describe(self.has_all_cells);
-        format!("\n{}{}\n{choices}", describe_age(self.saved_ms), self.describe_holds())
+        format!(
+            "\n{}{}\n{choices}{}",
+            describe_age(self.saved_ms),
+            self.describe_holds(),
+            self.policies.describe()
+        )
     }
 
     fn describe_holds(&self) -> String {
@@ -461,6 +472,7 @@ impl Survey {
             "leases": self.leases.json(),
             "delays": self.delays.json(),
             "safe_grace": periods_json(&self.choices.get(Grace::Safe)),
+            "safe_grace_lengthened_by": Vec::from_iter(self.policies.lengthening_backups().into_iter().map(Path::to_string_lossy)),
             "observed_grace": self.has_all_cells.then(|| periods_json(&self.choices.get(Grace::Observed))),
         })
     }
@@ -574,7 +586,7 @@ impl Summary {
         format!(
             "node {} of cluster {} {verb} {} with epoch {epoch}\n\
              {}  grace period: once a cell has a leader, requests are queued for {} (safe: {})\n  \
-             policy: {policy}\n{unreachable}{}\
+             policy: {policy}\n{unreachable}{}{}\
              next: run this on every other node; then start all nodes that are not already waiting\n  {}",
             format.node,
             format.cluster,
@@ -583,6 +595,7 @@ impl Summary {
             describe_periods(&self.grace),
             describe_periods(&self.survey.choices.get(Grace::Safe)),
             self.survey.describe_holds(),
+            self.survey.policies.describe(),
             args.command_line(*epoch, &self.backups),
         )
     }

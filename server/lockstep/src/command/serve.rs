@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
@@ -11,9 +11,10 @@ use lockstep_io::Backend;
 use lockstep_io::storage::DataDirectory;
 use lockstep_node::format::is_empty;
 use lockstep_node::{
-    IoMode, LockedDirectory, Node, NodeError, NodeSize, Ports, assign_cpus, check_host, check_owner,
-    resolve_listen_address,
+    IoMode, LockedDirectory, MemoryDemand, Node, NodeError, NodeSize, Ports, assign_cpus, check_host,
+    check_owner, resolve_listen_address,
 };
+use lockstep_proxy::Memory;
 use lockstep_tls::ServerTls;
 use lockstep_wal::Superblock;
 use lockstep_wire::Placement;
@@ -68,6 +69,10 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
+    if !arguments.check && !settings.node.data.exists() {
+        let path = settings.node.data.clone();
+        DataDirectory::create(&path).map_err(|error| NodeError::Data { path, reason: error.to_string() })?;
+    }
     // Lock the directory first, so that starting a node twice is not reported as a port conflict.
     let directory = if is_empty(&settings.node.data)? {
         // A waiting node does not lock its empty directory.
@@ -113,10 +118,12 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let backend = check_requirements(arguments, &settings, placement)?;
     if arguments.check {
         check_backup_location(&settings)?;
+        choose_quota(&settings, placement);
         let data = settings.node.data.display();
         if directory.is_none() {
+            let state = if settings.node.data.exists() { "is empty" } else { "does not exist yet" };
             print(&format!(
-                "node {} is ready to start, and will wait because {data} is empty",
+                "node {} is ready to start, and will wait because {data} {state}",
                 settings.local.name
             ));
             return Ok(());
@@ -153,6 +160,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let shards = directory.placement().shards;
     let is_drill = directory.cluster().is_drill();
     let leader_priority = settings.node.leader_priority;
+    settings.node.state_bytes_max = choose_quota(&settings, directory.placement());
     let running = Node::start(settings.node, directory, ports, tls, backend)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
@@ -197,7 +205,17 @@ fn check_requirements(
 ) -> Result<Backend, NodeError> {
     assign_cpus(placement, settings.node.shard_cpus.as_ref())?;
     let size = NodeSize { placement, has_proxy: settings.node.has_proxy };
-    check_host(&settings.node.data, arguments.io.unwrap_or(settings.io), size)
+    // `--check` does not create the data directory, so it tests the one in which the node would.
+    let data = &settings.node.data;
+    let existing = data.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    check_host(existing, arguments.io.unwrap_or(settings.io), size)
+}
+
+/// Returns each cell's memory quota in bytes. Logs it, and warns if it cannot fit.
+fn choose_quota(settings: &ServeConfig, placement: Placement) -> usize {
+    let proxy = settings.proxy.as_ref().map(|table| table.memory_mib.unwrap_or(Memory::DEFAULT_MIB));
+    let demand = MemoryDemand { placement, proxy_mib: proxy.unwrap_or(0) };
+    demand.choose_quota_mib(settings.cell_memory_mib) as usize * 1024 * 1024
 }
 
 /// Only `--check` requires the location. An outage of the store must not keep a node from starting.
@@ -286,6 +304,7 @@ fn check_running(arguments: &ServeArgs, settings: &ServeConfig, placement: Place
     load_tls(arguments, settings, &addresses)?;
     check_requirements(arguments, settings, placement)?;
     check_backup_location(settings)?;
+    choose_quota(settings, placement);
     print("the configuration is valid, and the node appears to be running; restart it to apply any changes");
     for address in in_use {
         print(&format!("{address} is in use; make sure that no other process uses it"));

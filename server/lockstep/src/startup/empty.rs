@@ -21,7 +21,6 @@ use lockstep_node::format::{FormatOptions, JOIN_FILE};
 use lockstep_node::{LockedDirectory, NodeError, Ports, marker, random};
 use lockstep_tls::ServerTls;
 use lockstep_wal::disk::FileName;
-use lockstep_wire::provision::WAITING;
 use lockstep_wire::{CellSet, ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
@@ -30,6 +29,9 @@ use self::backups::BackupCheck;
 use crate::config::{LocalNode, NodeTable, ServeConfig, check_nodes};
 use crate::http::serve_empty;
 
+/// The detail of an empty node's Hello replies, and its advice until it has queried the other nodes.
+const WAITING: &str = "the node has no data and is waiting for `lockstep init` or to be added to a \
+    cluster; if the cluster has lost its data, restore a backup instead";
 /// Time between checks for a finished restore.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 

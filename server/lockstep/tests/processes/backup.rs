@@ -46,7 +46,8 @@ fn assert_restored(cluster: &Cluster, worker: &Worker) {
     let mut session = RawSession::open(&mut connection, "after", 10_000);
     assert!(session.id.0 > before.0, "session {}, token {before}", session.id);
     let response = connection.call(&session.acquire(name, 0, b"")).expect("no reply");
-    assert_eq!(response.reply(), Reply::TimedOut, "a try-lock must fail during the grace period");
+    let reply = response.reply();
+    assert!(matches!(reply, Reply::TimedOut { grace_left_ms: 1.. }), "in the grace period: {reply:?}");
 }
 
 /// Creates enough state to catch a snapshot in progress: 40 sessions with 60 holds each, and a 1 KiB value

@@ -137,6 +137,29 @@ fn rollback_fails_health_until_the_series_is_moved_away() {
 }
 
 #[test]
+fn only_a_successful_backup_clears_the_rollback_alert() {
+    let mut fleet = Fleet::configure(1, 1, "backup.url = 'ROOT/backups'\nbackup.interval = '1s'");
+    create_location(&fleet);
+    fleet.init(1);
+    let cli = fleet.cli(1);
+    await_stderr(fleet.process(1), "saved a backup");
+    let marker = cli.path(list(&cli)[0]["url"].as_str().unwrap()).with_file_name("rolled-back");
+    std::fs::write(&marker, "").unwrap();
+    cli.eventually("health", 1, "; rolled back");
+
+    std::fs::rename(cli.path("backups"), cli.path("unmounted")).unwrap();
+    let failures = || fleet.process(1).stderr().matches("scheduled backup failed").count();
+    let before = failures();
+    // The first of them may have started before the rename.
+    crate::wait_until("more backups fail", crate::WAIT_TIMEOUT, || (failures() > before + 2).then_some(()));
+    cli.expect("health", 1, "; rolled back");
+    assert!(crate::support::http::http_get(fleet.http(1), "/metrics").1.contains("backup_rolled_back 1"));
+
+    create_location(&fleet);
+    cli.eventually("health", 0, "healthy");
+}
+
+#[test]
 fn overtaken_save_is_not_a_rollback() {
     // The other cells keep the save busy until it is stopped.
     let fleet = Fleet::start(1, 16);

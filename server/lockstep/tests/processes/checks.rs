@@ -56,6 +56,29 @@ fn serve_check_reports_startup_errors_without_serving() {
 }
 
 #[test]
+fn serve_check_creates_no_directory() {
+    let cluster = Cluster::format(1, SINGLE_CELL, "");
+    let cli = Cli::of(&cluster);
+    cli.write("edited.toml", &cli.read("node-1.toml").replacen("data-1", "new/data", 1));
+    cli.prints("serve --check --config edited.toml", "does not exist yet");
+    assert!(!cli.path("new").exists());
+    let node = cli.spawn("serve --config edited.toml");
+    await_stderr(&node, "the data directory is empty");
+    assert!(cli.path("new/data").exists());
+}
+
+#[test]
+fn explicit_memory_quota_wins_with_a_warning_if_it_cannot_fit() {
+    let cluster = Cluster::format(1, SINGLE_CELL, "");
+    let cli = Cli::of(&cluster);
+    cli.fails("serve --check --config node-1.toml", 0, "derived the memory quota from");
+    cli.write("edited.toml", &format!("cell_memory_mib = 100000000\n{}", cli.read("node-1.toml")));
+    let node = cli.spawn("serve --config edited.toml");
+    let log = await_stderr(&node, "serving");
+    assert!(log.contains("the kernel may kill it") && log.contains("cell_memory_mib=100000000"), "{log}");
+}
+
+#[test]
 fn check_host_passes_and_leaves_no_files() {
     lockstep_local::skip_unless!(lockstep_io::probe::io_uring(1 << 20));
     let directory = directory();

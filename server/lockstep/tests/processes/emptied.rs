@@ -5,7 +5,7 @@ use std::path::Path;
 
 use lockstep_wire::CellId;
 
-use crate::cli::Cli;
+use crate::cli::{Cli, await_stderr};
 use crate::cluster::Cluster;
 use crate::log::recycle_wal;
 use crate::nodes::connect;
@@ -56,6 +56,20 @@ fn emptied_majority_is_named_saved_and_replaced() {
 }
 
 #[test]
+fn deleted_segments_are_named_but_recycled_ones_are_not() {
+    let mut cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    cli.ok("lease acquire /ls/a/kept --ttl 1h --key-file key");
+    recycle_wal(&cluster, 0);
+    cli.ok("health");
+    assert!(cli.command("sh").args(["-c", "rm data-1/*.wal"]).status().unwrap().success());
+    cli.eventually("health", 1, "data directory lost");
+    await_stderr(cluster.process(0), ".wal");
+    cli.ok("lease renew --key-file key");
+    cli.ok("snapshot save backup");
+}
+
+#[test]
 fn emptied_node_outlives_its_segments() {
     let mut cluster = Cluster::start(3);
     empty(&cluster.nodes[0].data);
@@ -68,7 +82,7 @@ fn emptied_node_outlives_its_segments() {
 
 #[test]
 fn node_without_a_directory_fails_backups_until_it_has_one_again() {
-    let cluster = Cluster::start(1);
+    let mut cluster = Cluster::start(1);
     let cli = Cli::of(&cluster);
     cli.ok("lease acquire /ls/a/kept --ttl 1h --key-file key");
     fs::rename(&cluster.nodes[0].data, cli.path("moved")).unwrap();
@@ -77,6 +91,9 @@ fn node_without_a_directory_fails_backups_until_it_has_one_again() {
     // The WAL runs out of segments.
     let mut filler = Filler::new(connect(&cluster, CellId(0)), CellId(0)).unwrap();
     assert!((0..10_000).any(|_| filler.fill().is_err()));
+    let log = await_stderr(cluster.process(0), "cannot create the next WAL segment");
+    let health = cli.expect("health", 2, "data directory lost").stdout;
+    assert!(!log.contains("disk space") && !health.contains("disk full"), "{log}{health}");
     fs::create_dir(&cluster.nodes[0].data).unwrap();
     cli.eventually("snapshot save backup", 0, "");
     cli.eventually("lock /ls/a/new -- true", 0, "");

@@ -92,9 +92,14 @@ fn safe_periods_follow_the_policy_and_status_hides_unreadable_namespaces() {
     let root = user(&cluster, "root");
     let shop = user(&cluster, "shop");
     cluster.start_node(0);
-    root.eventually("policy apply policy.toml", 0, "");
+    root.eventually("snapshot save older", 0, "");
+    root.ok("policy apply policy.toml");
     root.ok("snapshot save backup");
     cluster.wipe();
+    let reason = "is lengthened by an older policy, or the lack of one, in older.";
+    let advice = cli.fails(&format!("{RESTORE} backup older"), 2, reason);
+    assert!(advice.contains("no lock is granted for 1day 1m.") && advice.contains("and 6m elsewhere"));
+    assert!(!cli.fails(&format!("{RESTORE} backup"), 2, "6m elsewhere").contains("lengthened"));
     cli.prints(
         &format!("{RESTORE} --epoch 1 --grace safe backup"),
         "for 1day 1m in billing, and 6m elsewhere",

@@ -421,6 +421,7 @@ fn connect_as_peer(cluster: &Cluster, to: usize, node: u16) -> TcpStream {
         *byte = u8::from_str_radix(std::str::from_utf8(pair).expect("digits"), 16).expect("digits");
     }
     let identity = PeerIdentity {
+        epoch: lockstep_wire::Epoch(0),
         node: NodeId(node),
         to: NodeId(cluster.nodes[to].id),
         shard: 0,
@@ -618,7 +619,7 @@ fn is_mutation_reply(reply: &Reply<'_>) -> bool {
         Reply::Transferred { .. } | Reply::StreamOpened(_) => false,
         Reply::BackupChunk(_) | Reply::SnapshotCompacted | Reply::Changes(_) | Reply::Compacted => false,
         Reply::Opened { .. } | Reply::Closed { .. } | Reply::Granted(_) | Reply::Queued { .. } => true,
-        Reply::TimedOut | Reply::Cancelled | Reply::Lost { .. } => true,
+        Reply::TimedOut { .. } | Reply::Cancelled | Reply::Lost { .. } => true,
         Reply::Done | Reply::StaleToken => true,
     }
 }

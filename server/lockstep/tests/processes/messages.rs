@@ -4,6 +4,7 @@ use crate::PROGRAM;
 use crate::cli::{Cli, Output, await_stderr, await_stdout, expect_exit, finish};
 use crate::cluster::Cluster;
 use crate::process::{Process, Signal, run};
+use crate::support::groups::Fleet;
 
 /// Returns once the command runs.
 fn spawn_holder(cli: &Cli, ttl: &str) -> Process {
@@ -115,4 +116,21 @@ fn empty_tls_variables_are_unset_and_a_bad_path_is_quoted_as_given() {
     let cli = Cli::of(&cluster).with_env("LOCKSTEP_TLS_CA", "").with_env("LOCKSTEP_TLS_NODE_NAMES", "");
     cli.ok("list");
     assert!(!cli.fails("list shop", 2, "shop").contains("shop/x"));
+}
+
+#[test]
+fn unlock_points_to_revoke() {
+    let (status, _, stderr) = run(["unlock", "/ls/demo/job"]);
+    assert_eq!(status.code(), Some(2));
+    assert!(stderr.contains("lockstep revoke") && !stderr.contains("'lock'"), "{stderr}");
+}
+
+#[test]
+fn first_steps_teach_the_fence_and_mention_no_earlier_cluster() {
+    let mut fleet = Fleet::configure(1, 1, "");
+    fleet.start_nodes(&[1]);
+    let init = fleet.cli(1).expect("init --timeout 18s", 0, "initialized cluster");
+    assert!(!init.contains("earlier"), "{init:?}");
+    let dev = fleet.offline().spawn("dev --replicas 1 --data dev --listen 127.0.0.1:0");
+    assert!(await_stdout(&dev, "Ctrl-C").contains("$LOCKSTEP_FENCE"));
 }

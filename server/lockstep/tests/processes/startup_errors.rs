@@ -141,6 +141,29 @@ fn directory_without_segments_is_rejected() {
     assert_fails(cli.spawn(SERVE), PERMANENT, "no segment");
 }
 
+/// A directory in a file's place stands for any failure to open it.
+#[test]
+fn file_that_cannot_be_opened_is_not_called_damaged() {
+    let mut cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    cli.eventually("snapshot save backup", 0, "");
+    cluster.kill(0);
+    let files = cluster.nodes[0].data.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let snapshot = files.into_iter().find(|file| file.extension().is_some_and(|it| it == "snapshot"));
+    for file in [cli.path("data-1/superblock"), snapshot.expect("a backup takes a snapshot")] {
+        std::fs::rename(&file, cli.path("aside")).unwrap();
+        std::fs::create_dir(&file).unwrap();
+        // Some file systems give a small directory a size below one block.
+        for number in 0..200 {
+            std::fs::write(file.join(format!("{number:0>100}")), "").unwrap();
+        }
+        let stderr = assert_fails(cli.spawn(SERVE), RETRYABLE, "cannot be opened: Is a directory");
+        assert!(!stderr.contains("damaged") && !stderr.contains("replace"), "{stderr}");
+        std::fs::remove_dir_all(&file).unwrap();
+        std::fs::rename(cli.path("aside"), &file).unwrap();
+    }
+}
+
 #[test]
 fn low_rlimits_are_reported_with_required_values() {
     let cluster = Cluster::format(1, SINGLE_CELL, "");

@@ -5,6 +5,7 @@
 mod chaos;
 mod frozen_disks;
 mod groups;
+mod host_limits;
 mod kills;
 mod leases;
 mod moves;

@@ -45,6 +45,29 @@ fn burst_on_slow_links_costs_no_lease() {
     });
 }
 
+#[test]
+fn catch_up_over_a_slow_link_is_not_a_stall() {
+    let network = match Network::build(3) {
+        Ok(network) => network,
+        Err(reason) => return skip(format!("needs network namespaces: {reason}")),
+    };
+    network.run_at_switch(|| {
+        let mut cluster = start_cluster(&network);
+        let cli = cli_as(&cluster, "admin");
+        cluster.kill(2);
+        measure(&network, &cluster, "backlog");
+        network.limit_downlink(2, "rate 2mbit burst 32k latency 50ms");
+        network.run_at(2, || cluster.start_node(2));
+        let started = Instant::now();
+        let mut wait = cli.spawn("members wait 3 --timeout 2m");
+        assert!(wait.wait(Duration::from_secs(130)).is_some_and(|status| status.success()));
+        assert!(started.elapsed() > Duration::from_secs(10), "the link was not slow");
+        for log in [wait.stderr(), cluster.process(0).stderr(), cluster.process(2).stderr()] {
+            assert!(!log.contains(" stalled"), "{log}");
+        }
+    });
+}
+
 /// Starts a cluster whose first node leads every cell.
 fn start_cluster(network: &Network) -> Cluster {
     let mut cluster = Cluster::format_at(directory(), &network.node_addresses(3), layout(CELLS, 1), 64, "");

@@ -206,7 +206,7 @@ pub(crate) fn check_rollback_alarm(mut fleet: Fleet, url: &str) -> Fleet {
         write_entries(fleet.namespace(cell));
         None
     });
-    cli.fails(&format!("snapshot save {url} --keep 1"), 70, "was rolled back");
+    cli.fails(&format!("snapshot save {url} --keep 1"), 73, "was rolled back");
     fleet.start_nodes(&[1]);
     cli.eventually("health", 1, "rolled back");
     assert_eq!(cli.ok(&format!("snapshot list {url}")), listing);

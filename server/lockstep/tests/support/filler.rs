@@ -70,7 +70,7 @@ impl Filler {
         let first = self.last + 1 - count as u64;
         for _ in 0..count {
             let response = self.connection.receive()?;
-            if response.reply() != Reply::TimedOut {
+            if response.reply() != (Reply::TimedOut { grace_left_ms: 0 }) {
                 return Err(retryable_error(&response.reply()));
             }
         }

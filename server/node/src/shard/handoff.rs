@@ -18,6 +18,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::tls_layer::SocketState;
+use crate::directory_check::SegmentsInUse;
 
 /// Maximum number of messages that a shard handles per iteration.
 const BATCH_MAX: usize = 256;
@@ -39,7 +40,7 @@ pub(crate) enum Handoff {
     /// The result of a [`crate::tls::DialStep`], and the bytes to send.
     DialStep { id: ConnectionId, result: Result<Channel, String>, output: Vec<u8> },
     /// See [`lockstep_core::Input::BackupWarning`].
-    BackupWarning(String),
+    BackupWarning { text: String, is_rolled_back: bool },
     /// See [`lockstep_core::Input::DirectoryLost`].
     DirectoryLost,
     /// A step of a namespace move, for one of the shard's cells.
@@ -78,6 +79,7 @@ pub struct CellReport {
 pub(crate) struct Mailbox {
     queue: Mutex<VecDeque<Handoff>>,
     waker: OnceLock<Waker>,
+    pub(crate) segments: SegmentsInUse,
     is_status_requested: AtomicBool,
     /// The shard's reply, signalled through `status_ready`.
     status: Mutex<Option<StatusReport>>,

@@ -283,6 +283,7 @@ impl Network for SystemHost<'_> {
 
 impl Disk for SystemHost<'_> {
     fn start_disk_op(&mut self, op: DiskOp, log: &mut Log) {
+        self.ingress.mailboxes[usize::from(self.shard)].segments.publish(log);
         self.disk.start(self.driver, op, |bytes| log.fill(op.id, bytes));
     }
 

@@ -224,9 +224,11 @@ impl SystemHost<'_> {
                 }
                 Ok(())
             }
-            Handoff::BackupWarning(_) | Handoff::DirectoryLost if shard.is_stopping() => Ok(()),
+            Handoff::BackupWarning { .. } | Handoff::DirectoryLost if shard.is_stopping() => Ok(()),
             Handoff::DirectoryLost => shard.step_all(|_| Input::DirectoryLost, self),
-            Handoff::BackupWarning(text) => shard.step_all(|_| Input::BackupWarning(&text), self),
+            Handoff::BackupWarning { text, is_rolled_back } => {
+                shard.step_all(|_| Input::BackupWarning { text: &text, is_rolled_back }, self)
+            }
         }
     }
 

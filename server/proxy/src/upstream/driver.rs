@@ -278,7 +278,7 @@ fn on_socket_event(core: &mut Relay, connection: ConnectionId, event: SocketEven
     match event {
         SocketEvent::Connected => core.on_connected(connection),
         SocketEvent::Received(count) => core.on_bytes(connection, &buffer[..count], now),
-        SocketEvent::TlsFailed(reason) | SocketEvent::Closed(reason) => {
+        SocketEvent::TlsFailed { reason, .. } | SocketEvent::Closed(reason) => {
             core.on_disconnected(connection, &reason, now);
         }
     }

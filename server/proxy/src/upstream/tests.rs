@@ -70,7 +70,10 @@ async fn long_poll_keeps_its_position_and_deadline_across_proxies() {
         assert_eq!(result, Ok(Acquired::Queued { position: 1 }));
     }
     assert_eq!(since.elapsed().as_secs(), 20);
-    assert_eq!(a.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000)).await, Ok(Acquired::TimedOut));
+    assert_eq!(
+        a.acquire(ME, &session, RequestId(1), exclusive(NAME, 25_000)).await,
+        Ok(Acquired::TimedOut { grace_left_ms: 0 })
+    );
     assert_eq!((since.elapsed().as_secs(), a.stats().calls), (25, 0));
 }
 
@@ -113,11 +116,11 @@ async fn holds_exceed_the_window_and_old_outcomes_are_evicted() {
     let acquire =
         |id: u64| a.acquire(ME, &session, RequestId(id), exclusive(&format!("{NAME}/{}", id % 300), 0));
     for (id, pending) in (1..).zip((1..=365).map(acquire).collect::<Vec<_>>()) {
-        assert_eq!(pending.await == Ok(Acquired::TimedOut), id > 300);
+        assert_eq!(pending.await == Ok(Acquired::TimedOut { grace_left_ms: 0 }), id > 300);
     }
     assert_eq!(
         (status(acquire(301).await), acquire(302).await),
-        (Status::StaleRequest, Ok(Acquired::TimedOut))
+        (Status::StaleRequest, Ok(Acquired::TimedOut { grace_left_ms: 0 }))
     );
     assert_eq!(b.get_session(ME, &session).await.unwrap().claims.len(), 300);
     for path in ["", "/ls/demo"] {

@@ -194,6 +194,14 @@ impl<S: Copy + Debug> Shard<S> {
             Stage::Handshake { .. } => return self.on_handshake_bytes(id, bytes, host).map(|()| 0),
             Stage::Closing => return Ok(0),
         };
+        // Of a peer's lanes, only the control lane has an `activity`.
+        if let Sender::Peer(node) = sender
+            && connection.activity.is_none()
+            && !bytes.is_empty()
+            && let Some(peer) = self.peers.get_mut(node)
+        {
+            peer.bulk_received_at = Some(self.now);
+        }
         // Frames borrow the assembler, so take it out of the connection while dispatching.
         let mut assembler = std::mem::take(&mut connection.assembler);
         let mut work = 0;

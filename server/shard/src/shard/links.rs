@@ -61,7 +61,7 @@ impl<S: Copy + Debug> Shard<S> {
     /// attributed to the real member, so its links are reset too.
     fn close_impostors(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         let find_conflict = |(id, node, incarnation): (ConnectionId, NodeId, Incarnation)| {
-            Some((id, node, incarnation_conflict(self.cells().values(), node, incarnation)?))
+            Some((id, node, incarnation_conflict(self.cells().values(), node, incarnation, Epoch(0))?))
         };
         let impostors: Vec<_> = self.connections.peers().filter_map(find_conflict).collect();
         for (id, node, detail) in impostors {
@@ -96,7 +96,8 @@ impl<S: Copy + Debug> Shard<S> {
             return self.exchanger().on_connected(id, host);
         };
         let config = &self.config;
-        let identity = config.identity.to_peer(config.shard, link.node);
+        let epoch = self.cells.replicas().get(&link.cell).map_or(Epoch(0), |cell| cell.lineage().epoch);
+        let identity = config.identity.to_peer(config.shard, link.node, epoch);
         let role = match lane {
             Lane::Control => Role::PeerControl(identity),
             Lane::Bulk => Role::PeerBulk(identity),
@@ -147,6 +148,9 @@ impl<S: Copy + Debug> Shard<S> {
             Ok(reply) => reply,
             Err(detail) => {
                 host.log(LogEvent::PeerHandshakeFailed { node, detail: &detail });
+                if let Some(link) = self.peers.link(link_id) {
+                    link.last_error = detail;
+                }
                 return self.break_link(link_id, false, host);
             }
         };

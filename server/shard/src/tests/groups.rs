@@ -32,7 +32,7 @@ fn open_exchange(harness: &mut Harness) -> usize {
     encode_peer_hello(
         &remote,
         "b:2",
-        Role::PeerExchange(remote.to_peer(0, NodeId(1))),
+        Role::PeerExchange(remote.to_peer(0, NodeId(1), lockstep_wire::Epoch(0))),
         CellId(0),
         &mut bytes,
     );

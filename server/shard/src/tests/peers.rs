@@ -23,7 +23,7 @@ pub(super) fn connect(harness: &mut Harness, shard: u16) -> usize {
     encode_peer_hello(
         &remote,
         "b:2",
-        Role::PeerControl(remote.to_peer(shard, NodeId(1))),
+        Role::PeerControl(remote.to_peer(shard, NodeId(1), lockstep_wire::Epoch(0))),
         CellId(0),
         &mut bytes,
     );

@@ -39,7 +39,13 @@ impl Harness {
         let socket = self.connect_from(Port::Peer, from(address));
         let remote = remote(self, 1);
         let mut bytes = Vec::new();
-        encode_peer_hello(&remote, "b:2", Role::PeerStreams(remote.to_peer(0, NodeId(1))), CELL, &mut bytes);
+        encode_peer_hello(
+            &remote,
+            "b:2",
+            Role::PeerStreams(remote.to_peer(0, NodeId(1), lockstep_wire::Epoch(0))),
+            CELL,
+            &mut bytes,
+        );
         self.send(socket, &bytes);
         assert_eq!(hello_status(&self.take_sent(socket)), Status::Ok);
         socket

@@ -44,8 +44,8 @@ mod tests {
         let other = CellId(0);
         let to = |cell| Reply::Rejected(Rejection { cell, ..Rejection::new(Status::WrongCell, "") });
         for (cell, reply, is_valid) in [
-            (owner, Reply::TimedOut, true),
-            (other, Reply::TimedOut, false),
+            (owner, Reply::TimedOut { grace_left_ms: 0 }, true),
+            (other, Reply::TimedOut { grace_left_ms: 0 }, false),
             (other, to(owner), true),
             (other, to(CellId(5)), false),
             (owner, to(owner), false),

@@ -291,6 +291,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 }
                 self.trace(&[26], || format!("node {node}: no connection: {detail}"));
             }
+            LogEvent::NoDirectory => unreachable!("no fault deletes a data directory"),
             LogEvent::NoSpace { .. } | LogEvent::SpaceAvailable => {
                 let low_on_space = &mut self.host_state.low_on_space;
                 let was_low = !low_on_space.is_empty();
@@ -303,7 +304,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                     self.env.checkers.on_space(node, !was_low);
                 }
             }
-            LogEvent::NoSpaceForSnapshot { .. } => self.env.checkers.hit(Mark::NoSpaceForSnapshot),
+            LogEvent::SnapshotNotStored { .. } => self.env.checkers.hit(Mark::SnapshotNotStored),
             LogEvent::Removed { cell } => self.on_retiring(cell),
             LogEvent::Report { cell, report, .. } => self.on_report(cell, report),
             LogEvent::SlowClient { from } => {

@@ -347,7 +347,7 @@ fn implies_bootstrapped(reply: &Reply<'_>) -> bool {
         | Reply::Closed { .. }
         | Reply::Granted(_)
         | Reply::Queued { .. }
-        | Reply::TimedOut
+        | Reply::TimedOut { .. }
         | Reply::Cancelled
         | Reply::Lost { .. }
         | Reply::Done
@@ -378,7 +378,7 @@ fn to_response(reply: &Reply<'_>) -> Result<Response, Status> {
     Ok(match reply {
         Reply::Granted(grant) => Response::Granted(*grant),
         Reply::Queued { position } => Response::Queued { position: *position },
-        Reply::TimedOut => Response::TimedOut,
+        Reply::TimedOut { .. } => Response::TimedOut,
         Reply::Cancelled => Response::Cancelled,
         Reply::Lost { token, reason } => Response::Lost { token: *token, reason: *reason },
         Reply::Done => Response::Done,

@@ -372,7 +372,7 @@ impl Membership {
                 self.works.insert(claim, Work { grant, returns_at: Time::NEVER });
                 return true;
             }
-            Outcome::TimedOut => self.balancer.on_timed_out(claim),
+            Outcome::TimedOut { .. } => self.balancer.on_timed_out(claim),
             _ => self.balancer.on_failed(claim, now),
         }
         self.claims.remove(&claim);

@@ -207,7 +207,7 @@ fn snapshots_resume_after_full_disk() {
     for seed in 1..=4 {
         let mut world = running_world(seed, busy);
         let full = (leader(&mut world) + usize::try_from(seed % 2).unwrap()) % 3;
-        let no_space = |world: &World| world.summary().marks.count(Mark::NoSpaceForSnapshot);
+        let no_space = |world: &World| world.summary().marks.count(Mark::SnapshotNotStored);
         let before = no_space(&world);
         world.inject(&Fault::FullDisk(full, 0));
         for _ in 0..6 {

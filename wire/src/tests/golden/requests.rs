@@ -4,8 +4,15 @@ use super::*;
 
 pub(super) fn hellos() -> Vec<(&'static str, Message<'static>)> {
     let timing = Timing { heartbeat_ms: 50, election_ms_min: 500, election_ms_max: 1_000 };
-    let identity =
-        PeerIdentity { node: NodeId(1), to: NodeId(2), shard: 1, incarnation: INCARNATION, cells: 8, timing };
+    let identity = PeerIdentity {
+        node: NodeId(1),
+        to: NodeId(2),
+        shard: 1,
+        incarnation: INCARNATION,
+        epoch: crate::Epoch(3),
+        cells: 8,
+        timing,
+    };
     let hello = |role, namespace| {
         let peer_address = if matches!(role, Role::Client | Role::Proxy) { "" } else { "127.0.0.1:7500" };
         let protocol_min = 1;

@@ -108,7 +108,8 @@ impl Dialer {
             if self.target == Target::Pinned {
                 self.events.extend(final_failure(reply).map(DialerEvent::Failed));
             }
-            return self.on_rejected(connection, reply.status, &reason, now);
+            self.on_rejected(connection, reply.status, &reason, now);
+            return self.history.record_status(&address, reply.status);
         }
         let knows_leader = reply.leader != NodeId(0);
         match self.target {
@@ -241,7 +242,7 @@ impl Dialer {
 fn final_failure(reply: &HelloReply<'_>) -> Option<Failure> {
     let HelloReply { status, detail, cluster, node, cells, hosted, .. } = *reply;
     match status {
-        Status::Ok | Status::NoQuorum | Status::ShuttingDown => None,
+        Status::Ok | Status::NoQuorum | Status::NoData | Status::ShuttingDown => None,
         Status::NotHosted => {
             let members = reply.members.iter().map(|member| member.0.to_owned()).collect();
             Some(Failure::NotHosted(Box::new(NodeInfo { cluster, node, cells, hosted, members })))

@@ -156,7 +156,6 @@ fn one_namespace_can_hold_the_state_within_its_share_and_below_the_alert() {
     assert_eq!(plan["cell_memory_mib"], 512);
     // 9 x 1,280 + 928 + 2,048 MiB.
     assert_eq!(plan["memory_gib"], extrapolated(15));
-    assert_eq!(plan["default_quota_memory_gib"], 48);
     // 33 x 1,280 + 2 x 2,176 MiB.
     assert_eq!(plan["disk_gib"], extrapolated(46));
 }

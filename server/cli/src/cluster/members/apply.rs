@@ -100,7 +100,10 @@ async fn try_once(cluster: &Cluster, view: &CellView, request: &MembershipChange
         // Any other voter may be the next to be removed.
         let is_replacement =
             |it: &&MemberInfo| view.member(it.node).is_some_and(|it| it.replaces == leader.node);
-        let mut healthy = leader.members.iter().filter(|it| it.is_voter && it.is_reachable && !it.is_stalled);
+        let mut healthy = leader
+            .members
+            .iter()
+            .filter(|it| it.is_voter && it.is_reachable && !it.is_stalled && !it.is_catching_up);
         let successor = healthy.find(is_replacement).map(|member| member.node);
         transfer_leader(&address, cluster.id, view.cell, successor, cluster.timeout, credentials).await?;
         return Ok(Attempt::LeadershipTransferred);

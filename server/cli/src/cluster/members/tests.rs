@@ -59,6 +59,7 @@ pub(crate) fn view(cell: u16, node_max: u16, nodes: &[u16]) -> CellView {
         cell: CellId(cell),
         role: "leader".to_owned(),
         stalled: Vec::new(),
+        catching_up: Vec::new(),
         access_checksum: 0,
         lineage: Lineage::default(),
         members: MembersInfo {
@@ -235,6 +236,7 @@ fn members_are_shown_with_lag() {
         members,
         role: "leader".to_owned(),
         stalled: Vec::new(),
+        catching_up: Vec::new(),
         access_checksum: 0,
         lineage: Lineage::default(),
     };
@@ -258,6 +260,7 @@ fn not_bootstrapped_cell_is_reported() {
         members,
         role: "bootstrapping".to_owned(),
         stalled: Vec::new(),
+        catching_up: Vec::new(),
         access_checksum: 0,
         lineage: Lineage::default(),
     };

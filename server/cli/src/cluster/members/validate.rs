@@ -37,7 +37,8 @@ pub(super) fn validate_change(view: &CellView, request: &MembershipChange) -> Re
     let next = to_membership(&view.members).with_change(&request.as_change(), &[])?;
     // A stall is lasting, whereas a new leader may not have heard from every member yet.
     if let MembershipChange::Remove { node } = *request
-        && (node == view.members.leader || (view.is_voter(node) && !view.stalled.is_empty()))
+        && (node == view.members.leader
+            || (view.is_voter(node) && !(view.stalled.is_empty() && view.catching_up.is_empty())))
     {
         next.check_quorum(|node| view.is_healthy(node))?;
     }

@@ -26,6 +26,8 @@ pub(crate) struct CellView {
     pub(crate) role: String,
     /// Members that store no entries, according to the leader.
     pub(crate) stalled: Vec<NodeId>,
+    /// Members that store none yet, because a snapshot or a backlog is in transit.
+    pub(crate) catching_up: Vec<NodeId>,
     /// Checksum of the responding node's `admins` and deny-list.
     pub(crate) access_checksum: u64,
     /// The responding replica's epoch and bootstrap id.
@@ -63,7 +65,9 @@ impl CellView {
     }
 
     pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
-        self.member(node).is_some_and(|member| member.is_reachable) && !self.stalled.contains(&node)
+        self.member(node).is_some_and(|member| member.is_reachable)
+            && !self.stalled.contains(&node)
+            && !self.catching_up.contains(&node)
     }
 
     pub(crate) fn to_state(&self) -> CellState {
@@ -145,7 +149,16 @@ pub(crate) async fn locate(cluster: Cluster, cell: CellId) -> Located {
     for (address, status) in replies {
         if let Ok(members) = members_of(address, cluster.id, cell, timeout, &cluster.credentials).await {
             let StatusInfo { role, access_checksum, lineage, .. } = status.clone();
-            return CellView { cell, members, role, stalled: Vec::new(), access_checksum, lineage }.into();
+            return CellView {
+                cell,
+                members,
+                role,
+                stalled: Vec::new(),
+                catching_up: Vec::new(),
+                access_checksum,
+                lineage,
+            }
+            .into();
         }
     }
     let addresses = known_members(&statuses);
@@ -200,7 +213,8 @@ async fn leader_view(
     let members = members_of(address, cluster.id, cell, timeout, &cluster.credentials).await?;
     let followers = leader.members.iter().filter(|it| it.is_stalled).map(|it| it.node);
     let stalled = followers.chain(leader.is_disk_stalled.then_some(leader.node)).collect();
+    let catching_up = leader.members.iter().filter(|it| it.is_catching_up).map(|it| it.node).collect();
     let StatusInfo { role, access_checksum, lineage, .. } = leader;
-    let view = CellView { cell, members, role, stalled, access_checksum, lineage };
+    let view = CellView { cell, members, role, stalled, catching_up, access_checksum, lineage };
     Ok(Some(view).filter(CellView::is_from_leader))
 }

@@ -138,9 +138,10 @@ pub(crate) async fn until_caught_up(
         // An unresponsive member must not extend the wait past the deadline.
         if let Ok(replies) = tokio::time::timeout_at(deadline.into(), query_cells(&pending, query)).await {
             let progress = replies.into_iter().map(|(cell, reply, applied)| match reply {
-                Some(view) if view.stalled.contains(&node) && applied.is_some() => {
-                    (cell, Progress::Blocked(format!("node {node} is stalled or receiving a snapshot")))
-                }
+                Some(view) if view.stalled.contains(&node) && applied.is_some() => (
+                    cell,
+                    Progress::Blocked(format!("node {node} is stalled; check its disk and the peer network")),
+                ),
                 Some(CellView { members, .. }) => {
                     let target = targets.entry(cell).or_insert(members.last);
                     (cell, progress(&members, node, goal, target, applied))

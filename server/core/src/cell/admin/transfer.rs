@@ -159,7 +159,7 @@ impl Transfers {
             );
             return Err((Status::NoQuorum, detail));
         }
-        if raft.is_member_stalled(to) && raft.is_reachable(to, now) {
+        if raft.is_member_overdue(to) && raft.is_reachable(to, now) {
             return Err((Status::NoQuorum, MembershipError::Stalled(to).to_string()));
         }
         Ok(to)

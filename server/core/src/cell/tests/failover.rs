@@ -330,6 +330,7 @@ fn replica_halted_by_raft_stops_replying() {
     let round = RoundId(0);
     let committed = LogIndex(0);
     let heartbeat = Heartbeat {
+        is_receiving: false,
         declines_leadership: false,
         candidacy: Candidacy::NONE,
         cell: CELL,

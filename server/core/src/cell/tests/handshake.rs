@@ -21,6 +21,7 @@ fn inbound(harness: &Harness, node: u16, incarnation: [u8; 16]) -> Result<Accept
         timing,
     };
     let identity = PeerIdentity {
+        epoch: lockstep_wire::Epoch(0),
         node: NodeId(node),
         to: NodeId(1),
         shard: 0,

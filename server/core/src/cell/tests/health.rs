@@ -40,7 +40,7 @@ fn frozen_majority_stalls_an_idle_cell_until_thawed() {
             let raft = harness.cell(node).raft();
             assert!(raft.is_stalled(Stall::Commit), "node {node}, frozen {frozen:?}");
             assert_eq!(raft.is_stalled(Stall::Disk), frozen.contains(&node));
-            assert_eq!(raft.is_member_stalled(NodeId(node)), frozen.contains(&node));
+            assert_eq!(raft.is_member_overdue(NodeId(node)), frozen.contains(&node));
         }
         harness.advance(20_000);
         frozen.iter().for_each(|node| harness.release_disk(*node));
@@ -77,6 +77,44 @@ fn follower_with_heartbeats_but_no_entries_is_stalled() {
     harness.advance(1_000);
     assert_eq!(stall_reports(&harness, follower), episode(Stall::Commit));
     assert_eq!(stall_reports(&harness, leader), episode(Stall::Member(NodeId(follower))));
+}
+
+/// Advances time while the leader's bulk lane delivers bytes to `follower`.
+fn receive_for(harness: &mut Harness, follower: u16, ms: u64) {
+    for _ in 0..ms / 100 {
+        let now = harness.now;
+        harness.cell_mut(follower).on_bulk_progress(Some(now));
+        harness.advance(100);
+    }
+}
+
+#[test]
+fn follower_that_receives_bytes_stalls_only_when_they_stop() {
+    let mut harness = idle(3);
+    let leader = harness.leader();
+    let follower = harness.follower();
+    // This cell's entries are queued behind those of other cells.
+    harness.bulk_cut_to = Some(follower);
+    receive_for(&mut harness, follower, DETECTION_MS);
+    for node in [leader, follower] {
+        assert_eq!(stall_reports(&harness, node), []);
+        assert!(harness.cell(node).raft().is_catching_up(NodeId(follower)));
+    }
+    assert!(harness.cell(leader).raft().is_member_overdue(NodeId(follower)), "it is unfit for a quorum");
+    harness.advance(3_000);
+    assert_eq!(stall_reports(&harness, follower), [Report::Stalled(Stall::Commit)]);
+    assert_eq!(stall_reports(&harness, leader), [Report::Stalled(Stall::Member(NodeId(follower)))]);
+}
+
+#[test]
+fn received_bytes_do_not_hide_frozen_disks() {
+    let mut harness = idle(3);
+    let leader = harness.leader();
+    let follower = harness.follower();
+    (1..=3).filter(|node| *node != leader).for_each(|node| harness.hold_disk(node));
+    receive_for(&mut harness, follower, DETECTION_MS);
+    assert!(harness.cell(leader).raft().is_stalled(Stall::Member(NodeId(follower))));
+    assert!(harness.cell(follower).raft().is_stalled(Stall::Commit));
 }
 
 #[test]

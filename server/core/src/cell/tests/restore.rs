@@ -105,19 +105,39 @@ fn restore_invalidates_old_sessions_and_tokens() {
     assert!(session.0 > Epoch(9).with_index(backup.snapshot.index), "the old nonce opens a new session");
 }
 
+/// Returns the time left in the `TIMED_OUT` among `replies`.
+#[track_caller]
+fn grace_left_ms(replies: &[String]) -> u64 {
+    let reply = replies.iter().find_map(|line| line.strip_prefix("TIMED_OUT")).expect("an acquire timed out");
+    reply.strip_prefix(" grace_left_ms=").map_or(0, |ms| ms.parse().unwrap())
+}
+
+#[test]
+fn repeated_try_gets_the_time_left_when_it_is_answered() {
+    let mut harness = serving(&backup(), 1);
+    let (client, session) = new_client(&mut harness);
+    let first_ms = grace_left_ms(&harness.call(client, acquire(session, 1, NAME, 0)));
+    assert!(first_ms.abs_diff(GRACE_MS) < 1_000, "{first_ms}");
+    harness.advance_with_keep_alives(10_000, 2_000, &[(client, session)]);
+    let second_ms = grace_left_ms(&harness.call(client, acquire(session, 1, NAME, 0)));
+    assert!(second_ms.abs_diff(GRACE_MS - 10_000) <= 1_100, "{second_ms}");
+    harness.call(client, Request::Admin(AdminRequest::EndGracePeriod { namespace: "a" }));
+    assert_eq!(harness.call(client, acquire(session, 1, NAME, 0)), ["TIMED_OUT"]);
+}
+
 #[test]
 fn nothing_is_granted_in_the_grace_period() {
     let backup = backup();
     let mut harness = serving(&backup, 1);
     let served_from = harness.now;
     let (client, session) = new_client(&mut harness);
-    assert_eq!(harness.call(client, acquire(session, 1, NAME, 0)), ["TIMED_OUT"]);
+    assert!(grace_left_ms(&harness.call(client, acquire(session, 1, NAME, 0))) > 0);
     assert_eq!(harness.call(client, acquire(session, 2, NAME, 90_000)), ["QUEUED 1"]);
     assert_eq!(harness.call(client, acquire(session, 3, "/ls/a/c", 90_000)), ["QUEUED 1"]);
     assert_eq!(harness.call(client, acquire(session, 4, "/ls/a/d", 5_000)), ["QUEUED 1"]);
     assert_eq!(harness.call(client, cancel(session, 5, 3)), ["CANCELLED", "OK"]);
     harness.advance_with_keep_alives(6_000, 2_000, &[(client, session)]);
-    assert!(harness.take_replies(client).contains(&"TIMED_OUT".to_owned()), "waits still time out");
+    assert!(grace_left_ms(&harness.take_replies(client)) > 0, "waits still time out");
     let left = GRACE_MS - harness.now.since(served_from).ms();
     harness.advance_with_keep_alives(left - 10, 2_000, &[(client, session)]);
     let replies = harness.take_replies(client);
@@ -302,5 +322,5 @@ fn period_of_one_namespace_continues_after_a_snapshot_and_a_failover() {
     harness.fail_over();
     let (client, session) = new_client(&mut harness);
     token(&harness.call(client, acquire(session, 1, "/ls/free/b", 0))[0]);
-    assert_eq!(harness.call(client, acquire(session, 2, NAME, 0)), ["TIMED_OUT"]);
+    assert_eq!(harness.call(client, acquire(session, 2, NAME, 0)), ["TIMED_OUT grace_left_ms=59000"]);
 }

@@ -105,7 +105,8 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
         Reply::Granted(grant) => format!("{status} token {} holders {}", grant.token, grant.holders),
         Reply::Queued { position } => format!("{status} {position}"),
         Reply::Lost { token, reason } => format!("{status} token {token} {}", reason.name()),
-        Reply::TimedOut | Reply::Cancelled | Reply::Done | Reply::StaleToken => status.to_owned(),
+        Reply::TimedOut { grace_left_ms: left_ms @ 1.. } => format!("{status} grace_left_ms={left_ms}"),
+        Reply::TimedOut { .. } | Reply::Cancelled | Reply::Done | Reply::StaleToken => status.to_owned(),
         Reply::Checked { is_current, latest_token, fence_floor } => {
             format!("{status} current {is_current} latest {latest_token} floor {fence_floor}")
         }

@@ -442,6 +442,7 @@ fn one_message_cannot_exhaust_terms() {
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: false,
+        is_receiving: false,
         declines_leadership: false,
         candidacy: Candidacy::NONE,
     };

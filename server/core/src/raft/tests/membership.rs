@@ -443,6 +443,7 @@ fn learner_without_progress_is_not_promoted() {
         committed: LogIndex(0),
         leader_commit: LogIndex(0),
         is_low_on_space: false,
+        is_receiving: false,
         declines_leadership: false,
         candidacy: Candidacy::NONE,
     };

@@ -2,8 +2,9 @@
 //! (`docs/ops/restore.md`).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use lockstep_cli::print_stderr;
@@ -105,6 +106,47 @@ impl Choices {
              raised after the backup.\n\
              With --grace observed, {observed}.\n",
             describe_periods(&self.get(Grace::Safe))
+        )
+    }
+}
+
+/// The safe grace periods of each backup, by the version of the policy that they derive from.
+#[derive(Default)]
+pub(super) struct PolicyVersions(BTreeMap<u64, BTreeMap<PathBuf, Durations>>);
+
+impl PolicyVersions {
+    pub(super) fn add(&mut self, backup: &Path, table: &Table) {
+        let backups = self.0.entry(table.policy_id().version).or_default();
+        let periods = backups.entry(backup.to_owned()).or_default();
+        *periods = periods.max(&table.safe_grace());
+    }
+
+    /// The safe periods of the state that has the latest policy.
+    fn latest(&self) -> Durations {
+        let backups = self.0.values().next_back().into_iter().flat_map(BTreeMap::values);
+        backups.fold(Durations::default(), |longest, periods| longest.max(periods))
+    }
+
+    /// The backups whose older policy makes a namespace wait longer.
+    pub(super) fn lengthening_backups(&self) -> BTreeSet<&Path> {
+        let latest = self.latest();
+        let longer = self.0.values().flatten().filter(|(_, periods)| latest.max(periods) != latest);
+        longer.map(|(backup, _)| backup.as_path()).collect()
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let backups: Vec<String> =
+            self.lengthening_backups().iter().map(|it| it.display().to_string()).collect();
+        if backups.is_empty() {
+            return String::new();
+        }
+        format!(
+            "The wait of --grace safe is lengthened by an older policy, or the lack of one, in {}.\n  \
+             The latest policy alone would need {}. After a rollback, though, the older state can have holders \
+             of its own.\n  \
+             See \"An older backup lengthens the wait\" in docs/ops/restore.md.\n",
+            backups.join(" and "),
+            describe_periods(&self.latest())
         )
     }
 }

@@ -56,7 +56,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// Below a directory, or a URL that ends with a slash, the backup is named CLUSTER/epoch-N/TIME.backup.
 /// The command then refuses if the prefix shows that the cluster was reformatted or restored with an old
-/// epoch.
+/// epoch. It exits with 73 if the prefix shows that the cluster was rolled back.
 #[derive(Args, Debug)]
 pub(super) struct SaveArgs {
     /// Output file, existing directory, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for standard output.

@@ -15,7 +15,7 @@ use lockstep_tls::{Channel, Established};
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Endpoint, Hello, Timing};
 use lockstep_wire::limit::{CLIENT_FRAME_BYTES_MAX, FIRST_FRAME_BYTES_MAX};
-use lockstep_wire::provision::{self, Assignment, Contact, EmptyNode, ProvisionReply, WAITING};
+use lockstep_wire::provision::{self, Assignment, Contact, EmptyNode, ProvisionReply};
 use lockstep_wire::request::kind;
 use lockstep_wire::{ClusterId, Incarnation, NodeId, Rows, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,8 +23,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
-use super::Order;
 use super::backups::BackupCheck;
+use super::{Order, WAITING};
 use crate::config::{LocalNode, NodeTable, check_nodes};
 
 /// Maximum lifetime of a connection after its Hello.
@@ -104,7 +104,7 @@ impl Waiting {
             timing,
         };
         let mut output = Vec::new();
-        encode_reply(&nobody, Default::default(), first.header, Status::NoQuorum, WAITING, &mut output);
+        encode_reply(&nobody, Default::default(), first.header, Status::NoData, WAITING, &mut output);
         send(socket, &mut channel, output).await?;
         // An ordinary client may have sent its requests already.
         if port == Port::Peer || !rest.is_empty() {

@@ -36,8 +36,9 @@ fn one_call_takes_a_lock_and_one_releases_it() {
         assert!(taken["grant"]["token"].is_string() && taken["grant"]["valid_ms"].as_u64() > Some(50_000));
         let held = &next_event().await["changes"][0]["held"];
         assert_eq!((&held["token"], &held["value"]), (&taken["grant"]["token"], &json!("aGk=")));
-        let detail = "the lock stayed busy for `wait_ms`; `get-lock` shows its holder or grace period";
-        let busy = json!({ "outcome": "OUTCOME_TIMED_OUT", "position": 0, "detail": detail });
+        let detail = "the lock stayed busy for `wait_ms`; `get-lock` shows its holder";
+        let busy =
+            json!({ "outcome": "OUTCOME_TIMED_OUT", "position": 0, "detail": detail, "grace_left_ms": 0 });
         assert_eq!(caller.post("acquire-lease", lease(&other)).await, (423, busy));
 
         let renewal = json!({ "name": LOCK, "key": key, "ttl_ms": 120_000 });

@@ -38,3 +38,24 @@ async fn running_client_and_proxy_follow_only_a_restore_to_a_higher_epoch() {
         assert_eq!(proxy.get("/readyz").await.0, 503);
     }
 }
+
+#[tokio::test]
+async fn failed_try_carries_the_grace_period_of_its_namespace() {
+    let mut cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    cli.ok("lease acquire /ls/long/job --ttl 30m --key-file key");
+    cli.ok("snapshot save backup");
+    cluster.wipe();
+    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 1 --grace observed backup");
+    cluster.start_all();
+    let mut process = cli.spawn("proxy --listen 127.0.0.1:0");
+    let proxy = ApiClient::of(&mut process);
+    for (namespace, expected_ms) in [("long", 1_800_000..=1_860_001), ("short", 60_000..=120_001)] {
+        let name = format!("/ls/{namespace}/job");
+        let request =
+            serde_json::json!({ "name": name, "key": format!("{namespace:x<32}"), "ttl_ms": 5_000 });
+        let (code, reply) = proxy.post("acquire-lease", request).await;
+        assert_eq!(code, 423, "{reply}");
+        assert!(reply["grace_left_ms"].as_u64().is_some_and(|ms| expected_ms.contains(&ms)), "{reply}");
+    }
+}
