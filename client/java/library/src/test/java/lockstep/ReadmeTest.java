@@ -23,7 +23,7 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.io.TempDir;
 
-/** Compiles and runs every program in the README. */
+/** Compiles and runs every program in the README, and compiles those of the migration guide. */
 @Timeout(value = 120, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class ReadmeTest {
     private static final String CLASS_PATH = System.getProperty("java.class.path");
@@ -123,6 +123,23 @@ class ReadmeTest {
     void exampleTestsPass() throws Exception {
         runTest("ReportTest", "lockCanBeBusyOrLost");
         runTest("ImportTest", "revokedLockHasNoFence");
+    }
+
+    @Test
+    void migrationGuideCompiles(@TempDir Path sources) throws IOException {
+        String guide = Files.readString(Path.of("../../docs/guide/migration.md"));
+        var arguments = new ArrayList<>(List.of("-Xlint:all,-path", "-Werror", "-cp", CLASS_PATH));
+        var names = new ArrayList<String>();
+        for (var program : PROGRAM.matcher(guide).results().toList()) {
+            // Curator and Redisson are not on the class path.
+            if (!program.group(1).contains("import org.")) {
+                names.add(program.group(2));
+                Path source = sources.resolve(program.group(2) + ".java");
+                arguments.add(Files.writeString(source, program.group(1)).toString());
+            }
+        }
+        assertEquals(List.of("LockedTask", "BothLocks"), names);
+        assertEquals(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)));
     }
 
     private void runTest(String className, String method) throws Exception {
