@@ -133,6 +133,22 @@ def test_try_survives_a_restart_of_its_proxy(deployment, run):
     finish(process, 0)
 
 
+def test_timeout_names_a_missing_leader(deployment, run):
+    for i in (2, 3):
+        deployment.kill(f"node{i}")
+    try:
+        process = run("true", "--wait", "1", PROXY=deployment.proxies[1])
+        _, errors = process.communicate(timeout=30)
+    finally:
+        for i in (2, 3):
+            deployment.start_node(i)
+        deployment.leaders()
+    first, *_, last = errors.splitlines()
+    assert process.returncode == 69, errors
+    assert "responds, but reaches no leader" in first and "responds, but reaches no leader" in last, errors
+    assert "timed out" not in errors
+
+
 @pytest.mark.parametrize("status", [200, 401, 404, 410])
 def test_balancers_own_response_is_retried(deployment, run, name, status):
     refused = set()
