@@ -11,6 +11,7 @@ import socket
 import ssl
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -205,11 +206,29 @@ class Cluster:
             elif server in self.nodes:
                 self._spawn(server, f"serve --config {server}.toml")
             else:
-                options = f"--listen {self.addresses[server]} --endpoints {self.join(self.proxy_endpoints)}"
-                options += " --tls-deny-list denied-by-proxies"
-                self._spawn(server, f"proxy {options} {tls_flags('edge')}", group=self.client_gid)
+                self._spawn_proxy(server)
         for proxy in set(servers) & set(PROXIES):
             self._await_proxy(f"https://{self.addresses[proxy]}")
+
+    def _spawn_proxy(self, proxy, options=""):
+        options += f" --listen {self.addresses[proxy]} --endpoints {self.join(self.proxy_endpoints)}"
+        options += " --tls-deny-list denied-by-proxies"
+        self._spawn(proxy, f"proxy {options} {tls_flags('edge')}", group=self.client_gid)
+
+    def respawn_proxy(self, proxy, options=""):
+        """Replaces a proxy's process, without waiting until it is ready."""
+        self._kill([proxy])
+        self._spawn_proxy(proxy, options)
+
+    def readiness(self, proxy):
+        """Returns the HTTP status of a proxy's `/readyz`, or None without a response."""
+        try:
+            self._get(f"https://{self.addresses[proxy]}/readyz")
+        except urllib.error.HTTPError as error:
+            return error.code
+        except OSError:
+            return None
+        return 200
 
     def _get(self, url):
         context = ssl.create_default_context(cafile=self.directory / "certs/ca.crt")
@@ -264,6 +283,19 @@ class Cluster:
             yield
         finally:
             self._kill(servers)
+
+    @contextlib.contextmanager
+    def draining(self, proxy):
+        """Makes a proxy fail its readiness probe during a block, while it keeps serving."""
+        self.respawn_proxy(proxy, "--drain-delay 60s")
+        try:
+            self._await_proxy(f"https://{self.addresses[proxy]}")
+            self.processes[proxy].terminate()
+            wait_until(lambda: self.readiness(proxy) == 503, "the proxy is not draining")
+            yield
+        finally:
+            self._kill([proxy])
+            self._start([proxy])
 
     def restart(self, server):
         """Restarts a proxy, or does one step of the rolling restart in docs/ops/upgrade.md."""

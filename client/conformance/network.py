@@ -107,6 +107,8 @@ class Balancer(Listener):
         super().__init__((HOST, 0), None)
         # By method, the responses that replace the proxy's next ones.
         self.faults = collections.defaultdict(list)
+        # By method, the number of requests so far.
+        self.requests = collections.Counter()
         self._target = cluster.addresses[PROXIES[0]]
         self._idle = []
         self.has_resumed_tls = False
@@ -126,7 +128,9 @@ class Balancer(Listener):
             Exchange(connection, peer, self)
 
     def respond(self, verb, path, body, headers):
-        faults = self.faults[path.removeprefix("/v1/")]
+        method = path.removeprefix("/v1/")
+        self.requests[method] += 1
+        faults = self.faults[method]
         fault = faults.pop(0) if faults else None
         if fault and not fault.is_forwarded:
             return fault

@@ -28,12 +28,13 @@ const (
 )
 
 type transport struct {
-	config   Config
-	reporter reporter
-	token    func() string
-	urls     []*url.URL
-	pool     *pool.Pool
-	replies  replyTimes
+	config      Config
+	reporter    reporter
+	token       func() string
+	urls        []*url.URL
+	pool        *pool.Pool
+	replies     replyTimes
+	leaderCheck *leaderCheck
 	// silenceMax is how long a proxy may be unresponsive before calls try another.
 	silenceMax time.Duration
 
@@ -68,7 +69,9 @@ func newTransport(open context.Context, config Config, reporter reporter) (*tran
 		}
 		t.urls = append(t.urls, url)
 	}
-	t.pool = pool.New(open, t.urls, pool.Settings{TLS: tlsConfig, SilenceMax: t.silenceMax, KeepOrder: config.KeepProxyOrder})
+	t.leaderCheck = &leaderCheck{transport: t, open: open}
+	settings := pool.Settings{TLS: tlsConfig, SilenceMax: t.silenceMax, KeepOrder: config.KeepProxyOrder, OnUnready: t.onUnready}
+	t.pool = pool.New(open, t.urls, settings)
 	return t, nil
 }
 
@@ -93,6 +96,7 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 		}
 		if err == nil {
 			t.onAuthenticated()
+			t.leaderCheck.flush()
 			r.refusal = nil
 			return nil
 		}
@@ -134,7 +138,11 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 		if dial, isNetwork := err.(*net.OpError); isNetwork && dial.Op == "dial" && attempt < route.Candidates {
 			continue
 		}
-		t.onRetry(ctx, r, failure)
+		if errors.Is(err, pool.ErrSilent) {
+			t.onTimeout(ctx, r, route, failure)
+		} else {
+			t.onRetry(ctx, r, failure)
+		}
 		sleep(ctx, delay)
 	}
 	return interrupted(ctx, failure)
@@ -172,15 +180,43 @@ func (t *transport) toleratesRejection() bool {
 	return t.hasAuthenticated && time.Since(t.rejectedAt) < rotationGrace
 }
 
-// onRetry reports a retry, and logs one per logInterval, however many calls an outage affects.
+// onUnready checks the proxy of a new client, whose first call may be a long poll that is not overdue for 10 s.
+func (t *transport) onUnready(route pool.Route) {
+	t.mu.Lock()
+	isNew := !t.hasAuthenticated
+	t.mu.Unlock()
+	if isNew {
+		t.leaderCheck.start(route, nil)
+	}
+}
+
+// onRetry reports and logs a retry.
 func (t *transport) onRetry(ctx context.Context, r *request, failure error) {
+	t.reportRetry(r, failure)
+	t.logRetry(ctx, r, failure)
+}
+
+// onTimeout is like onRetry, but blames the proxy in the log only after a check for a missing leader.
+func (t *transport) onTimeout(ctx context.Context, r *request, route pool.Route, failure error) {
+	t.reportRetry(r, failure)
+	t.leaderCheck.start(route, func() { t.logRetry(ctx, r, failure) })
+}
+
+func (t *transport) reportRetry(r *request, failure error) {
 	if r.onRetry != nil {
 		r.onRetry(failure)
 	}
 	t.reporter.onRetry(r.method.name, failure)
 	t.mu.Lock()
+	defer t.mu.Unlock()
 	t.retries++
-	retries, isDue := t.retries, time.Since(t.loggedAt) >= logInterval
+}
+
+// logRetry logs one retry per logInterval, however many calls an outage affects.
+func (t *transport) logRetry(ctx context.Context, r *request, failure error) {
+	t.mu.Lock()
+	retries := t.retries
+	isDue := time.Since(t.loggedAt) >= logInterval
 	if isDue {
 		t.loggedAt = time.Now()
 		t.retries = 0

@@ -7,14 +7,31 @@ const RETRY_INTERVAL_MS_MAX = 60_000;
 const STUCK_BATCH_MS = 100;
 const SUMMARY_INTERVAL_MS = 10_000;
 
+/** Allows a warning less and less often while an outage lasts. */
+class OutageThrottle {
+  #loggedAtMs = -Infinity;
+  #intervalMs = RETRY_INTERVAL_MS_MIN;
+
+  takeTurn(): boolean {
+    if (performance.now() - this.#loggedAtMs < this.#intervalMs) return false;
+    this.#loggedAtMs = performance.now();
+    this.#intervalMs = Math.min(this.#intervalMs * 2, RETRY_INTERVAL_MS_MAX);
+    return true;
+  }
+
+  reset(): void {
+    this.#intervalMs = RETRY_INTERVAL_MS_MIN;
+  }
+}
+
 export class Log {
   readonly #logger: Logger;
   /** The names of the lost locks that are not logged yet, by reason. */
   readonly #losses = new Map<string, string[]>();
   /** The indexes of the stuck partitions that are not logged yet, by lock. */
   readonly #stuck = new Map<string, number[]>();
-  #retryLoggedAtMs = -Infinity;
-  #retryIntervalMs = RETRY_INTERVAL_MS_MIN;
+  readonly #retries = new OutageThrottle();
+  readonly #missingLeaders = new OutageThrottle();
 
   constructor(logger: Logger) {
     this.#logger = logger;
@@ -24,16 +41,18 @@ export class Log {
     this.#logger.warn(`lockstep: ${message}`);
   }
 
-  /** Logs less and less often while an outage lasts. */
   onRetry(method: string, cause: string): void {
-    if (performance.now() - this.#retryLoggedAtMs < this.#retryIntervalMs) return;
-    this.#retryLoggedAtMs = performance.now();
-    this.#retryIntervalMs = Math.min(this.#retryIntervalMs * 2, RETRY_INTERVAL_MS_MAX);
-    this.warn(`retrying ${method}: ${cause}`);
+    if (this.#retries.takeTurn()) this.warn(`retrying ${method}: ${cause}`);
+  }
+
+  onNoLeader(proxy: string): void {
+    if (!this.#missingLeaders.takeTurn()) return;
+    this.warn(`proxy ${proxy} responds, but reaches no leader; check the nodes with \`lockstep health\``);
   }
 
   onSuccess(): void {
-    this.#retryIntervalMs = RETRY_INTERVAL_MS_MIN;
+    this.#retries.reset();
+    this.#missingLeaders.reset();
   }
 
   /** Partitions that were told to stop together share one line. */

@@ -11,7 +11,8 @@ import type { Settings } from "./settings.js";
 import { CLEANUP_WAIT_MS, type Instant, now, sleep, waitAtMost } from "./time.js";
 import { Attempts, explain } from "./transport/attempts.js";
 import { Candidates, type Endpoint } from "./transport/candidates.js";
-import { Exchange, RefusedError } from "./transport/exchange.js";
+import { Exchange, RefusedError, SilenceError } from "./transport/exchange.js";
+import { LeaderCheck } from "./transport/leadercheck.js";
 import type { Peer } from "./transport/peer.js";
 import { events, parseReply, Rejection } from "./transport/response.js";
 
@@ -66,6 +67,7 @@ export class Transport {
   readonly holds: Holds;
   readonly cleanups = new Cleanups();
   readonly #candidates: Candidates;
+  readonly #leaderCheck: LeaderCheck;
   readonly #closed = new Scope();
   readonly #unfinished = new Set<Promise<unknown>>();
   #lastFailure: string | undefined;
@@ -78,6 +80,7 @@ export class Transport {
     this.listener = guardListener(settings.listener, this.log);
     this.holds = new Holds(this.log);
     this.#candidates = new Candidates(settings);
+    this.#leaderCheck = new LeaderCheck(settings, this.log);
   }
 
   get isClosed(): boolean {
@@ -186,13 +189,26 @@ export class Transport {
     });
     scope.subscribe(attempt.exchange.fail);
     attempt.peer.submit(attempt.exchange);
+    if (options.pollMs && !this.#hasAuthenticated) this.#monitorFirstPoll(attempt.peer, attempt.exchange);
     return attempt.exchange;
+  }
+
+  /**
+   * A new client's first call may be a long poll, which is not overdue for 10 s. The check starts just before the first
+   * ping is due, so on a healthy proxy it takes the place of that ping.
+   */
+  #monitorFirstPoll(peer: Peer, exchange: Exchange): void {
+    const check = () => {
+      if (!exchange.hasEnded && !this.#hasAuthenticated) this.#leaderCheck.start(peer);
+    };
+    setTimeout(check, exchange.request.timeoutMs * 0.75).unref();
   }
 
   #onSuccess({ attempts }: Call): void {
     attempts.onSuccess();
     this.#hasAuthenticated = true;
     this.#lastFailure = undefined;
+    this.#leaderCheck.flush();
     this.log.onSuccess();
   }
 
@@ -214,8 +230,11 @@ export class Transport {
     call.overQuota = code === "QUOTA_EXCEEDED" ? failure : undefined;
     if (call.overQuota) call.options.onOverQuota?.(failure);
     else this.#candidates.onFailure(endpoint, peer);
-    this.#lastFailure = `proxy ${peer?.label ?? endpoint.url.host}: ${explain(failure, this.#hasAuthenticated)}`;
-    this.log.onRetry(call.method, this.#lastFailure);
+    const cause = `proxy ${peer?.label ?? endpoint.url.host}: ${explain(failure, this.#hasAuthenticated)}`;
+    this.#lastFailure = cause;
+    const logRetry = () => this.log.onRetry(call.method, cause);
+    if (peer && failure instanceof SilenceError) this.#leaderCheck.start(peer, logRetry);
+    else logRetry();
     this.listener.onRetry?.(call.method, new UnavailableError(this.#lastFailure, { code, cause: failure }));
     call.options.onRetry?.();
     await sleep(delayMs, call.scope);

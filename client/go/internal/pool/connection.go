@@ -185,8 +185,10 @@ func (c *Connection) Done() {
 	c.lane.offer(c)
 }
 
+// probe succeeds on any response, whatever its status.
 func (c *Connection) probe(ctx context.Context) error {
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, c.lane.address.proxy.base+"/livez", nil)
+	a := c.lane.address
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, a.proxy.base+"/readyz", nil)
 	if err != nil {
 		return err
 	}
@@ -195,6 +197,9 @@ func (c *Connection) probe(ctx context.Context) error {
 		return err
 	}
 	defer response.Body.Close()
+	if response.StatusCode == http.StatusServiceUnavailable && a.pool.onUnready != nil {
+		a.pool.onUnready(Route{proxy: a.proxy, address: a})
+	}
 	_, err = io.Copy(io.Discard, io.LimitReader(response.Body, probeBytesMax))
 	return err
 }

@@ -57,6 +57,8 @@ type Settings struct {
 	SilenceMax time.Duration
 	// KeepOrder disables the shuffling of proxies and addresses.
 	KeepOrder bool
+	// OnUnready, if set, is called when a probe gets the status 503. It must not block.
+	OnUnready func(Route)
 }
 
 // A Pool sends all calls to one address until it fails, and then moves to the next.
@@ -64,6 +66,7 @@ type Pool struct {
 	tls        func() *tls.Config
 	keepOrder  bool
 	silenceMax time.Duration
+	onUnready  func(Route)
 	// open closes all connections when it ends.
 	open    context.Context
 	proxies []*proxy
@@ -98,9 +101,17 @@ type Route struct {
 // URL returns the proxy's base URL.
 func (r Route) URL() string { return r.proxy.base }
 
+// Take is like [Pool.Take] for an urgent call, but stays with this route's address.
+func (r Route) Take(ctx context.Context) (*Connection, error) {
+	if r.address == nil {
+		return nil, errSlowLookup
+	}
+	return r.address.take(ctx, Urgent)
+}
+
 // New returns a pool that lasts until open ends. It connects on first use.
 func New(open context.Context, urls []*url.URL, settings Settings) *Pool {
-	p := &Pool{tls: settings.TLS, keepOrder: settings.KeepOrder, silenceMax: settings.SilenceMax, open: open}
+	p := &Pool{tls: settings.TLS, keepOrder: settings.KeepOrder, silenceMax: settings.SilenceMax, onUnready: settings.OnUnready, open: open}
 	for _, u := range urls {
 		p.proxies = append(p.proxies, &proxy{url: u, base: u.String()})
 	}

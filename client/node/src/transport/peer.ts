@@ -40,6 +40,10 @@ export class Peer {
     this.#general = new Pool(target, settings, events);
   }
 
+  get isShutDown(): boolean {
+    return this.#isShutDown;
+  }
+
   submit(exchange: Exchange): void {
     const { secureContext } = this.#settings.credentials;
     if (secureContext !== this.#secureContext) {

@@ -144,6 +144,8 @@ final class Call implements AutoCloseable {
         }
         if (!isWanted() || current.isLongPoll() && current.proxy().isFrozenSince(current.started())) {
             current.exchange().abort();
+        } else if (current.isLongPoll() && current.proxy().isUnready()) {
+            transport.onUnready(current.proxy());
         }
     }
 
@@ -273,7 +275,7 @@ final class Call implements AutoCloseable {
         checkTls(proxy, reply.demandsTls() && !proxy.isEncrypted() ? advice : null, null);
         mayHaveExecuted |= error.reason().matches("PROTOCOL|OUTCOME_UNKNOWN");
         long delayMs = reply.isProxyError() && reply.has("retry_after_ms") ? reply.number("retry_after_ms") : 0;
-        failOver(new LockstepException(error.reason(), proxy.url + ": " + error.getMessage(), null), delayMs);
+        failOver(proxy, new LockstepException(error.reason(), proxy.url + ": " + error.getMessage(), null), delayMs);
     }
 
     private boolean shouldRetry(Reply reply) {
@@ -307,7 +309,7 @@ final class Call implements AutoCloseable {
         if (diagnosis != null) {
             why += "; the proxy " + diagnosis;
         }
-        failOver(new UnavailableException(proxy.url + ": " + why, error), 0);
+        failOver(proxy, new UnavailableException(proxy.url + ": " + why, error), 0);
     }
 
     /** Fails once every proxy in a row has shown that the TLS settings are wrong. */
@@ -319,14 +321,14 @@ final class Call implements AutoCloseable {
         }
     }
 
-    private void failOver(LockstepException failure, long delayMs) {
+    private void failOver(Proxy proxy, LockstepException failure, long delayMs) {
         overQuota = failure.reason().equals("QUOTA_EXCEEDED") ? failure : null;
         if (overQuota == null) {
             proxyIndex = (proxyIndex + 1) % transport.proxies.size();
         } else {
             onOverQuota.accept(failure);
         }
-        transport.onRetry(method, failure);
+        transport.onRetry(method, proxy, failure);
         outage.onFailure();
         failures++;
         long backoffMs = Math.min(25L * failures, transport.attemptTimeout.toMillis() / 4);

@@ -1,5 +1,6 @@
 package lockstep;
 
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.List;
 
@@ -47,7 +48,19 @@ final class Events implements Listener {
     @Override
     public void onRetry(String operation, LockstepException error) {
         guard(() -> listener.onRetry(operation, error));
-        retries.log("retrying " + operation + ": " + error.getMessage());
+        retries.log(describeRetry(operation, error));
+    }
+
+    /** Like {@link #onRetry}, but logs only at debug level. Returns the action that logs the warning. */
+    Runnable onTimeout(String operation, LockstepException error) {
+        guard(() -> listener.onRetry(operation, error));
+        String message = describeRetry(operation, error);
+        Log.add(Level.DEBUG, message);
+        return () -> retries.log(message);
+    }
+
+    private static String describeRetry(String operation, LockstepException error) {
+        return "retrying " + operation + ": " + error.getMessage();
     }
 
     /** Even an {@link Error}, such as a missing class, must not leak a hold or end a session. */

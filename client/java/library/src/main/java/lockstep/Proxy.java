@@ -29,6 +29,7 @@ final class Proxy {
     private volatile Deadline lastUnansweredProbe = Deadline.now();
     /** Null before the first reply. */
     private volatile Deadline lastReply;
+    private volatile boolean isUnready;
 
     /** Parses {@code host:port} or a URL. Errors omit an invalid address, which may contain a secret. */
     Proxy(String address, Supplier<SSLSocketFactory> tls, boolean keepsOrder) {
@@ -108,6 +109,11 @@ final class Proxy {
         return pollStart.isBefore(lastUnansweredProbe);
     }
 
+    /** Whether the latest answer to such a probe had the status 503. */
+    boolean isUnready() {
+        return isUnready;
+    }
+
     private String head(String verb, String path) {
         return verb + " " + url.getRawPath() + path + " HTTP/1.1\r\nhost: " + url.getRawAuthority()
             + "\r\nuser-agent: lockstep-java\r\naccept-encoding: identity\r\n";
@@ -134,7 +140,7 @@ final class Proxy {
         }
         var exchange = new Exchange(pool, connection);
         try {
-            probe(exchange, "livez");
+            isUnready = probe(exchange, "readyz") == 503;
             return true;
         } catch (SocketTimeoutException silent) {
             recovery.onBroken(exchange);

@@ -1,6 +1,7 @@
 package lockstep;
 
 import java.lang.System.Logger.Level;
+import java.net.SocketTimeoutException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Set;
@@ -26,6 +27,7 @@ final class Transport {
 
     private final Supplier<String> token;
     private final Events events;
+    private final LeaderCheck leaderCheck = new LeaderCheck(this);
     private final Set<Call> calls = ConcurrentHashMap.newKeySet();
     private final AtomicBoolean isTickScheduled = new AtomicBoolean();
     private final AtomicReference<Deadline> warmUpEnd = new AtomicReference<>();
@@ -68,11 +70,23 @@ final class Transport {
         preferred = proxyIndex;
         lastFailure = null;
         hasSucceeded = true;
+        leaderCheck.flush();
     }
 
-    void onRetry(Method method, LockstepException failure) {
+    void onRetry(Method method, Proxy proxy, LockstepException failure) {
         lastFailure = failure;
-        events.onRetry(method.path, failure);
+        if (failure.getCause() instanceof SocketTimeoutException) {
+            leaderCheck.start(proxy, events.onTimeout(method.path, failure));
+        } else {
+            events.onRetry(method.path, failure);
+        }
+    }
+
+    /** Checks the proxy of a new client, whose first call may be a long poll that is not overdue for 10 s. */
+    void onUnready(Proxy proxy) {
+        if (!hasSucceeded) {
+            leaderCheck.start(proxy, null);
+        }
     }
 
     /** Whether a rejected token is worth a retry: its file has worked before, and is read again for each request. */

@@ -1,0 +1,91 @@
+package lockstep;
+
+import java.io.IOException;
+import java.lang.System.Logger.Level;
+import java.net.SocketTimeoutException;
+import java.time.Duration;
+import java.util.concurrent.atomic.AtomicReference;
+
+/**
+ * Tells a proxy that is silent because it reaches no leader from one that is frozen or draining.
+ *
+ * <p>The check only logs. It delays no call, and moves none to another proxy.
+ */
+final class LeaderCheck {
+    private static final Duration READ_TIMEOUT = Duration.ofSeconds(1);
+    /** The shortest time between the starts of two checks. */
+    private static final Duration INTERVAL = Duration.ofSeconds(2);
+    private static final Duration INTERVAL_WITHOUT_LEADER = Duration.ofSeconds(10);
+    /** This lock need not exist or be readable, because a refusal also comes from a leader. */
+    private static final String READ_BODY = "{\"name\":\"/ls/lockstep/leader-check\"}";
+
+    private final Transport transport;
+    /** Never, while a check is running. */
+    private final AtomicReference<Deadline> next = new AtomicReference<>(Deadline.now());
+    /** Logs the timeout that started the running check. It may be null. */
+    private final AtomicReference<Runnable> postponed = new AtomicReference<>();
+
+    LeaderCheck(Transport transport) {
+        this.transport = transport;
+    }
+
+    /**
+     * Checks a proxy in the background, and runs {@code logTimeout}, which may be null, unless it logs a missing leader.
+     * It does nothing soon after another check, which has reported the same outage.
+     */
+    void start(Proxy proxy, Runnable logTimeout) {
+        Deadline turn = next.get();
+        if (!turn.hasPassed() || !next.compareAndSet(turn, Deadline.never())) {
+            return;
+        }
+        postponed.set(logTimeout);
+        Background.POOL.execute(() -> run(proxy));
+    }
+
+    /** Logs the postponed timeout. A successful call does this at once, because the process may be about to exit. */
+    void flush() {
+        Runnable logTimeout = postponed.getAndSet(null);
+        if (logTimeout != null) {
+            logTimeout.run();
+        }
+    }
+
+    private void run(Proxy proxy) {
+        Deadline nextTurn = Deadline.after(INTERVAL);
+        try {
+            if (reachesNoLeader(proxy)) {
+                postponed.set(null);
+                nextTurn = Deadline.after(INTERVAL_WITHOUT_LEADER);
+                Log.add(Level.WARNING,
+                    "proxy " + proxy.url + " responds, but reaches no leader; check the nodes with `lockstep health`");
+            }
+        } catch (IOException | InterruptedException error) {
+            // The proxy itself has failed, as the postponed warning says.
+        } finally {
+            flush();
+            next.set(nextTurn);
+        }
+    }
+
+    private boolean reachesNoLeader(Proxy proxy) throws IOException, InterruptedException {
+        try (Exchange probe = open(proxy)) {
+            if (proxy.probe(probe, "readyz") != 503) {
+                return false;
+            }
+        }
+        // A draining proxy and a balancer without backends are not ready either, but they answer a read.
+        try (Exchange read = open(proxy)) {
+            read.send(proxy.post(Method.GET_LOCK, transport.token(), READ_BODY));
+            return read.poll(Deadline.after(READ_TIMEOUT), READ_TIMEOUT) == null;
+        }
+    }
+
+    private static Exchange open(Proxy proxy) throws IOException, InterruptedException {
+        Deadline limit = Deadline.after(Proxy.PROBE_TIMEOUT);
+        Connection connection = proxy.pool.take(Pool.Priority.CONTROL, "", () -> limit);
+        if (connection == null) {
+            throw new SocketTimeoutException("no connection yet");
+        }
+        return new Exchange(proxy.pool, connection);
+    }
+}
