@@ -140,7 +140,7 @@ func (c *Client) wait(ctx context.Context, name string, settings settings, once 
 		switch {
 		case err == ErrBusy:
 			if settings.waitUntil.remaining() == 0 {
-				return nil, c.busy(ctx, name)
+				return nil, c.busy(ctx, name, r.graceLeft)
 			}
 		case c.open.Err() != nil && err != nil:
 			return nil, ErrClosed
@@ -166,8 +166,9 @@ func (c *Client) wait(ctx context.Context, name string, settings settings, once 
 func poll(ctx context.Context, call func(context.Context, *request, any) error, r *request) (*grant, error) {
 	for {
 		var reply struct {
-			Outcome string `json:"outcome"`
-			Grant   *grant `json:"grant"`
+			Outcome     string `json:"outcome"`
+			Grant       *grant `json:"grant"`
+			GraceLeftMs int64  `json:"grace_left_ms"`
 		}
 		err := call(ctx, r, &reply)
 		switch {
@@ -180,6 +181,7 @@ func poll(ctx context.Context, call func(context.Context, *request, any) error, 
 			// A proxy that is shutting down answers at once.
 			sleep(ctx, backoffMin-time.Since(r.sentAt.Monotonic))
 		case reply.Outcome == "OUTCOME_TIMED_OUT":
+			r.graceLeft = millis(reply.GraceLeftMs)
 			return nil, ErrBusy
 		case reply.Outcome == "OUTCOME_CANCELLED":
 			// A new policy ended the wait. The next acquire gets the reason.
@@ -191,11 +193,11 @@ func poll(ctx context.Context, call func(context.Context, *request, any) error, 
 }
 
 // busy returns an error with the lock's holders, if they can be read in time.
-func (c *Client) busy(ctx context.Context, name string) error {
+func (c *Client) busy(ctx context.Context, name string, graceLeft time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, holdersTimeout)
 	defer cancel()
 	info, _ := c.Get(ctx, name)
-	err := &BusyError{Holders: info.Holders, GraceLeft: info.GraceLeft}
+	err := &BusyError{Holders: info.Holders, GraceLeft: graceLeft}
 	if c.holds.oldest(name, info.Holders) != nil {
 		return fmt.Errorf("%w; %s", err, ownHoldHint)
 	}

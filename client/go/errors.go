@@ -40,7 +40,7 @@ var (
 type BusyError struct {
 	// Holders has up to 128 holders, as read just afterwards. It is empty if there were none or the read failed.
 	Holders []Holder
-	// GraceLeft is [LockInfo.GraceLeft], from the same read.
+	// GraceLeft is like [LockInfo.GraceLeft]. It comes from the acquire's reply, so it is set even if that read failed.
 	GraceLeft time.Duration
 }
 

@@ -83,6 +83,8 @@ type request struct {
 	timeouts        int
 	// refusal is the latest refusal for a quota, unless the request was accepted since.
 	refusal error
+	// graceLeft is the rest of the grace period that made an acquire fail with ErrBusy, or 0.
+	graceLeft time.Duration
 }
 
 func (r *request) isSent() bool { return !r.sentAt.Monotonic.IsZero() }

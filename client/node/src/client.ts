@@ -10,7 +10,7 @@ import {
   invalid,
   LockBusyError,
 } from "./errors.js";
-import { GraceCheck } from "./grace.js";
+import { GraceWarnings } from "./grace.js";
 import { type Holder, type LockInfo, type TokenInfo, toHolder } from "./holders.js";
 import { acquireLease, checkLeaseTtl, type Lease, resumeLease } from "./lease.js";
 import { reportAcquire } from "./listener.js";
@@ -65,7 +65,7 @@ export interface CheckOptions extends AbortOptions {
  */
 export class Client implements AsyncDisposable {
   readonly #transport: Transport;
-  readonly #graceCheck: GraceCheck;
+  readonly #graceWarnings: GraceWarnings;
   /** The keys are namespaces. A namespace gets another session when its others are full. */
   readonly #sessions = new Map<string, Set<Session>>();
   readonly #closed = new Scope();
@@ -79,7 +79,7 @@ export class Client implements AsyncDisposable {
   constructor(options: ClientOptions = {}) {
     const fake = (options as InternalOptions)?.[TRANSPORT];
     this.#transport = fake ?? detach(() => new Transport(resolveSettings(options)));
-    this.#graceCheck = new GraceCheck(this.#transport);
+    this.#graceWarnings = new GraceWarnings(this.#transport.log);
   }
 
   /**
@@ -126,7 +126,7 @@ export class Client implements AsyncDisposable {
   async tryAcquire(name: string, options: Omit<LockOptions, "wait"> = {}): Promise<Lock | null> {
     const request = new LockRequest(name, { ...options, wait: false });
     const hold = await this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
-    if (!hold) detach(() => this.#graceCheck.onBusy(request));
+    if (!hold) this.#graceWarnings.onBusy(request);
     return hold && this.#transport.holds.handOut(hold);
   }
 
@@ -423,7 +423,7 @@ export class Client implements AsyncDisposable {
     const timeoutMs = Math.min(Math.max(limitMs, HOLDERS_TIMEOUT_MS_MIN), HOLDERS_TIMEOUT_MS_MAX);
     // The caller may lack the permission to read the lock.
     const info = await this.#get(name, options, timeoutMs).catch(() => undefined);
-    throw new LockBusyError(name, info?.holders ?? [], info?.graceLeftMs, isOwnHold);
+    throw new LockBusyError(name, info?.holders ?? [], request.graceLeftMs, isOwnHold);
   }
 
   async #get(name: string, options: AbortOptions, timeoutMs: number): Promise<LockInfo> {

@@ -50,7 +50,7 @@ export interface Replies {
   "keep-alive": Validity & { change_counter: string };
   "get-session": { claims: { request_id: string; release_requested: boolean }[] };
   "close-session": unknown;
-  acquire: { outcome: string; grant?: Grant };
+  acquire: { outcome: string; grant?: Grant; grace_left_ms?: number };
   release: { released: boolean };
   cancel: { released?: undefined };
   "acquire-lease": Replies["acquire"];

@@ -72,6 +72,8 @@ export class LockRequest {
   readonly name: string;
   readonly namespace: string;
   readonly options: LockOptions;
+  /** The rest of the grace period that made the acquire fail, or 0. */
+  graceLeftMs = 0;
   readonly #startedAtMs = performance.now();
   readonly #isTry: boolean;
   readonly #waitUntilMs: number;
@@ -170,6 +172,7 @@ export class LockRequest {
         onUnknownOutcome,
       });
       this.#overQuota = undefined;
+      this.graceLeftMs = reply.body.grace_left_ms ?? 0;
       scope.throwIfAborted();
       if (reply.body.outcome !== "OUTCOME_QUEUED") return reply;
     }

@@ -40,6 +40,8 @@ final class Acquisition {
     private final Wait wait;
     private Deadline limit;
     private boolean isBusy;
+    /** The rest of the grace period that made the lock busy, or 0. */
+    private long graceLeftMs;
     /** Whether a quota still refused the acquire after the end of its wait. */
     private boolean isRefused;
     /** Whether the current attempt may hold or await the lock. */
@@ -67,7 +69,7 @@ final class Acquisition {
 
     /** Returns the error for an empty outcome. The caller may lack the permission to see the holder. */
     LockBusyException busy() {
-        String state = "is busy";
+        String state = graceLeftMs > 0 ? GraceWarnings.describe(graceLeftMs) : "is busy";
         List<Reply> holders = List.of();
         try {
             Reply lock = new Call(client.transport, Method.GET_LOCK, Deadline.after(DESCRIBE_TIMEOUT), client::isClosed)
@@ -77,8 +79,6 @@ final class Acquisition {
                 long others = lock.number("holders_total") - 1;
                 state = "is held by " + holders.get(0).text("client_id") + " as " + holders.get(0).text("principal")
                     + (others > 0 ? ", and by " + others + " more" : "");
-            } else if (lock.flag("in_grace_period")) {
-                state = GraceCheck.describe(lock);
             }
         } catch (LockstepException error) {
             state += "; cannot read its holder (" + error.reason() + ")";
@@ -120,8 +120,8 @@ final class Acquisition {
             needsCancel = false;
             try {
                 T granted = attempt.run();
-                if (isBusy) {
-                    client.graceCheck.onBusy(request.name());
+                if (isBusy && graceLeftMs > 0) {
+                    client.graceWarnings.log(request.name(), graceLeftMs);
                 }
                 if (granted != null || isBusy) {
                     return granted;
@@ -186,6 +186,7 @@ final class Acquisition {
             // The cluster ends a wait after 24 h, which a longer timeout must survive.
             isBusy = reply.text("outcome").equals("OUTCOME_TIMED_OUT")
                 && wait.until().remaining().compareTo(OUTCOME_TIMEOUT) < 0;
+            graceLeftMs = reply.has("grace_left_ms") ? reply.number("grace_left_ms") : 0;
             return reply.text("outcome").equals("OUTCOME_GRANTED") ? reply.object("grant") : null;
         } catch (LockstepException error) {
             if (error.reason().matches("LOST|STALE_REQUEST")) {

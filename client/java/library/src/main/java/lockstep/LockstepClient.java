@@ -42,7 +42,7 @@ public final class LockstepClient implements AutoCloseable {
     final Duration ttl;
     final Duration callTimeout;
     final Events events;
-    final GraceCheck graceCheck;
+    final GraceWarnings graceWarnings = new GraceWarnings();
     final OwnHolds ownHolds = new OwnHolds();
     private final Runnable releaseThreads = Background.retainThreads();
 
@@ -57,7 +57,6 @@ public final class LockstepClient implements AutoCloseable {
     private LockstepClient(Builder settings, List<Proxy> proxies, Supplier<String> token) {
         this.events = new Events(settings.listener);
         this.transport = new Transport(proxies, token, settings.ttl, events);
-        this.graceCheck = new GraceCheck(transport);
         this.clientId = settings.clientId;
         this.ttl = settings.ttl;
         this.callTimeout = settings.callTimeout;

@@ -187,8 +187,7 @@ final class FakeLocks {
     private Map<String, ?> get(String name) {
         List<Claim> holders = holders(name);
         long waiters = queue(name).stream().filter(claim -> claim.token == 0).count();
-        return Map.of("holders", describe(holders), "holders_total", holders.size(), "waiters_total", waiters,
-            "in_grace_period", false);
+        return Map.of("holders", describe(holders), "holders_total", holders.size(), "waiters_total", waiters);
     }
 
     /** Returns a lock's claims, after removing those that have ended and granting those that fit. */
