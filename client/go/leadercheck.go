@@ -29,24 +29,31 @@ type leaderCheck struct {
 	transport *transport
 	open      context.Context
 
-	mu     sync.Mutex
-	nextAt time.Time
-	// postponed logs the timeout that started the running check. It may be nil.
+	mu        sync.Mutex
+	isRunning bool
+	// isLeaderless is the result of the latest check, which stands until nextAt.
+	isLeaderless bool
+	nextAt       time.Time
+	// postponed logs the first timeout that waits for the running check. It may be nil.
 	postponed func()
 }
 
-// start checks a proxy in the background, and calls logTimeout unless it logs a missing leader. It does nothing soon
-// after another check, which has reported the same outage. logTimeout may be nil.
+// start checks a proxy in the background, or uses a recent check. It calls logTimeout, which may be nil, unless that
+// check finds no leader.
 func (c *leaderCheck) start(route pool.Route, logTimeout func()) {
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	if time.Now().Before(c.nextAt) {
-		return
+	if !c.isRunning && !time.Now().Before(c.nextAt) {
+		c.isRunning = true
+		go c.run(route)
 	}
-	// The check shortens this interval unless it logs a missing leader.
-	c.nextAt = time.Now().Add(logInterval)
-	c.postponed = logTimeout
-	go c.run(route)
+	if c.postponed == nil && (c.isRunning || !c.isLeaderless) {
+		c.postponed = logTimeout
+	}
+	isRunning := c.isRunning
+	c.mu.Unlock()
+	if !isRunning {
+		c.flush()
+	}
 }
 
 // flush logs the postponed timeout. A successful call does this at once, because the process may be about to exit.
@@ -62,19 +69,21 @@ func (c *leaderCheck) flush() {
 
 func (c *leaderCheck) run(route pool.Route) {
 	startedAt := time.Now()
-	if !c.reachesNoLeader(route) {
-		c.flush()
-		c.mu.Lock()
-		c.nextAt = startedAt.Add(leaderCheckInterval)
-		c.mu.Unlock()
-		return
-	}
+	isLeaderless := c.reachesNoLeader(route)
 	c.mu.Lock()
-	c.nextAt = time.Now().Add(logInterval)
-	c.postponed = nil
+	c.isRunning = false
+	c.isLeaderless = isLeaderless
+	c.nextAt = startedAt.Add(leaderCheckInterval)
+	if isLeaderless {
+		c.nextAt = startedAt.Add(logInterval)
+		c.postponed = nil
+	}
 	c.mu.Unlock()
-	c.transport.config.Logger.Warn("lockstep: the proxy responds, but reaches no leader; check the nodes with `lockstep health`",
-		"proxy", route.URL())
+	c.flush()
+	if isLeaderless {
+		c.transport.config.Logger.Warn("lockstep: the proxy responds, but reaches no leader; check the nodes with `lockstep health`",
+			"proxy", route.URL())
+	}
 }
 
 func (c *leaderCheck) reachesNoLeader(route pool.Route) bool {

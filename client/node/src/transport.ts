@@ -58,6 +58,7 @@ interface Attempt {
   peer?: Peer;
   exchange?: Exchange;
   sentAt?: Instant;
+  leaderCheckTimer?: NodeJS.Timeout;
 }
 
 export class Transport {
@@ -189,7 +190,9 @@ export class Transport {
     });
     scope.subscribe(attempt.exchange.fail);
     attempt.peer.submit(attempt.exchange);
-    if (options.pollMs && !this.#hasAuthenticated) this.#monitorFirstPoll(attempt.peer, attempt.exchange);
+    if (options.pollMs && !this.#hasAuthenticated) {
+      attempt.leaderCheckTimer = this.#scheduleLeaderCheck(attempt.peer, timeoutMs);
+    }
     return attempt.exchange;
   }
 
@@ -197,11 +200,11 @@ export class Transport {
    * A new client's first call may be a long poll, which is not overdue for 10 s. The check starts just before the first
    * ping is due, so on a healthy proxy it takes the place of that ping.
    */
-  #monitorFirstPoll(peer: Peer, exchange: Exchange): void {
+  #scheduleLeaderCheck(peer: Peer, pingAfterMs: number): NodeJS.Timeout {
     const check = () => {
-      if (!exchange.hasEnded && !this.#hasAuthenticated) this.#leaderCheck.start(peer);
+      if (!this.#hasAuthenticated) this.#leaderCheck.start(peer);
     };
-    setTimeout(check, exchange.request.timeoutMs * 0.75).unref();
+    return setTimeout(check, pingAfterMs * 0.75).unref();
   }
 
   #onSuccess({ attempts }: Call): void {
@@ -213,7 +216,9 @@ export class Transport {
   }
 
   /** Waits until the next attempt is due, or throws the call's error. */
-  async #onFailure(call: Call, { endpoint, peer, exchange, sentAt }: Attempt, failure: Error): Promise<void> {
+  async #onFailure(call: Call, attempt: Attempt, failure: Error): Promise<void> {
+    const { endpoint, peer, exchange, sentAt } = attempt;
+    clearTimeout(attempt.leaderCheckTimer);
     if (exchange) {
       exchange.fail(failure);
       call.scope.unsubscribe(exchange.fail);

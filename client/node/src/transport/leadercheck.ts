@@ -21,8 +21,9 @@ const LOCK = "/ls/lockstep/leader-check";
 export class LeaderCheck {
   readonly #settings: Settings;
   readonly #log: Log;
+  #state: "running" | "leaderless" | "inconclusive" = "inconclusive";
   #nextAtMs = 0;
-  /** Logs the timeout that started the running check. */
+  /** Logs the first timeout that waits for the running check. */
   #postponed: (() => void) | undefined;
 
   constructor(settings: Settings, log: Log) {
@@ -30,15 +31,14 @@ export class LeaderCheck {
     this.#log = log;
   }
 
-  /**
-   * Checks a proxy in the background, and calls `logTimeout` unless it logs a missing leader. It does nothing soon
-   * after another check, which has reported the same outage.
-   */
+  /** Checks a proxy in the background, or uses a recent check. Calls `logTimeout` unless that finds no leader. */
   start(peer: Peer, logTimeout?: () => void): void {
-    if (performance.now() < this.#nextAtMs) return;
-    this.#nextAtMs = Infinity;
-    this.#postponed = logTimeout;
-    void this.#run(peer);
+    if (this.#state !== "running" && performance.now() >= this.#nextAtMs) {
+      this.#state = "running";
+      void this.#run(peer);
+    }
+    if (this.#state === "running") this.#postponed ??= logTimeout;
+    else if (this.#state === "inconclusive") logTimeout?.();
   }
 
   /** Logs the postponed timeout. A successful call does this at once, because the process may be about to exit. */
@@ -51,6 +51,7 @@ export class LeaderCheck {
   async #run(peer: Peer): Promise<void> {
     const startedAtMs = performance.now();
     const isLeaderless = await this.#reachesNoLeader(peer).catch(() => false);
+    this.#state = isLeaderless ? "leaderless" : "inconclusive";
     this.#nextAtMs = startedAtMs + (isLeaderless ? INTERVAL_WITHOUT_LEADER_MS : INTERVAL_MS);
     if (!isLeaderless) return this.flush();
     this.#postponed = undefined;

@@ -20,26 +20,38 @@ final class LeaderCheck {
     private static final String READ_BODY = "{\"name\":\"/ls/lockstep/leader-check\"}";
 
     private final Transport transport;
-    /** Never, while a check is running. */
-    private final AtomicReference<Deadline> next = new AtomicReference<>(Deadline.now());
-    /** Logs the timeout that started the running check. It may be null. */
+    /** Logs the first timeout that waits for the running check. It may be null. */
     private final AtomicReference<Runnable> postponed = new AtomicReference<>();
+
+    // Guarded by this mutex.
+    private final Mutex mutex = new Mutex();
+    private boolean isRunning;
+    /** The result of the latest check, which stands until the next is due. */
+    private boolean isLeaderless;
+    private Deadline next = Deadline.now();
 
     LeaderCheck(Transport transport) {
         this.transport = transport;
     }
 
     /**
-     * Checks a proxy in the background, and runs {@code logTimeout}, which may be null, unless it logs a missing leader.
-     * It does nothing soon after another check, which has reported the same outage.
+     * Checks a proxy in the background, or uses a recent check. Runs {@code logTimeout}, which may be null, unless that
+     * check finds no leader.
      */
     void start(Proxy proxy, Runnable logTimeout) {
-        Deadline turn = next.get();
-        if (!turn.hasPassed() || !next.compareAndSet(turn, Deadline.never())) {
-            return;
+        boolean isDue = mutex.get(() -> {
+            if (!isRunning && next.hasPassed()) {
+                isRunning = true;
+                Background.POOL.execute(() -> run(proxy));
+            }
+            if (isRunning) {
+                postponed.compareAndSet(null, logTimeout);
+            }
+            return !isRunning && !isLeaderless;
+        });
+        if (isDue && logTimeout != null) {
+            logTimeout.run();
         }
-        postponed.set(logTimeout);
-        Background.POOL.execute(() -> run(proxy));
     }
 
     /** Logs the postponed timeout. A successful call does this at once, because the process may be about to exit. */
@@ -51,19 +63,30 @@ final class LeaderCheck {
     }
 
     private void run(Proxy proxy) {
-        Deadline nextTurn = Deadline.after(INTERVAL);
+        Deadline started = Deadline.now();
+        boolean foundNoLeader = false;
         try {
-            if (reachesNoLeader(proxy)) {
-                postponed.set(null);
-                nextTurn = Deadline.after(INTERVAL_WITHOUT_LEADER);
-                Log.add(Level.WARNING,
-                    "proxy " + proxy.url + " responds, but reaches no leader; check the nodes with `lockstep health`");
-            }
+            foundNoLeader = reachesNoLeader(proxy);
         } catch (IOException | InterruptedException error) {
             // The proxy itself has failed, as the postponed warning says.
         } finally {
-            flush();
-            next.set(nextTurn);
+            finish(proxy, started, foundNoLeader);
+        }
+    }
+
+    private void finish(Proxy proxy, Deadline started, boolean foundNoLeader) {
+        mutex.run(() -> {
+            isRunning = false;
+            isLeaderless = foundNoLeader;
+            next = started.plus(foundNoLeader ? INTERVAL_WITHOUT_LEADER : INTERVAL);
+            if (foundNoLeader) {
+                postponed.set(null);
+            }
+        });
+        flush();
+        if (foundNoLeader) {
+            Log.add(Level.WARNING,
+                "proxy " + proxy.url + " responds, but reaches no leader; check the nodes with `lockstep health`");
         }
     }
 
