@@ -12,6 +12,7 @@ import java.util.concurrent.atomic.AtomicReference;
  * <p>The check only logs. It delays no call, and moves none to another proxy.
  */
 final class LeaderCheck {
+    private static final Duration PROBE_TIMEOUT_MIN = Duration.ofMillis(500);
     private static final Duration READ_TIMEOUT = Duration.ofSeconds(1);
     /** The shortest time between the starts of two checks. */
     private static final Duration INTERVAL = Duration.ofSeconds(2);
@@ -91,20 +92,30 @@ final class LeaderCheck {
     }
 
     private boolean reachesNoLeader(Proxy proxy) throws IOException, InterruptedException {
-        try (Exchange probe = open(proxy)) {
-            if (proxy.probe(probe, "readyz") != 503) {
+        // The warning about a frozen proxy waits for this limit.
+        Deadline limit = Deadline.after(transport.attemptTimeout).max(Deadline.after(PROBE_TIMEOUT_MIN));
+        try (Exchange probe = open(proxy, limit)) {
+            if (proxy.probe(probe, "readyz", limit) != 503) {
                 return false;
             }
         }
         // A draining proxy and a balancer without backends are not ready either, but they answer a read.
-        try (Exchange read = open(proxy)) {
+        Exchange read = open(proxy, Deadline.after(Proxy.PROBE_TIMEOUT));
+        boolean isUnanswered = false;
+        try {
             read.send(proxy.post(Method.GET_LOCK, transport.token(), READ_BODY));
-            return read.poll(Deadline.after(READ_TIMEOUT), READ_TIMEOUT) == null;
+            isUnanswered = read.poll(Deadline.after(READ_TIMEOUT), READ_TIMEOUT) == null;
+            return isUnanswered;
+        } finally {
+            if (isUnanswered) {
+                proxy.recovery.keepForLateReply(read);
+            } else {
+                read.close();
+            }
         }
     }
 
-    private static Exchange open(Proxy proxy) throws IOException, InterruptedException {
-        Deadline limit = Deadline.after(Proxy.PROBE_TIMEOUT);
+    private static Exchange open(Proxy proxy, Deadline limit) throws IOException, InterruptedException {
         Connection connection = proxy.pool.take(Pool.Priority.CONTROL, "", () -> limit);
         if (connection == null) {
             throw new SocketTimeoutException("no connection yet");

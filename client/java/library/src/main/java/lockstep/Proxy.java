@@ -79,8 +79,12 @@ final class Proxy {
 
     /** Returns the status of one of the proxy's probes, which it answers without asking the cluster. */
     int probe(Exchange exchange, String path) throws IOException {
+        return probe(exchange, path, Deadline.after(PROBE_TIMEOUT));
+    }
+
+    int probe(Exchange exchange, String path, Deadline limit) throws IOException {
         exchange.send((head("GET", path) + "\r\n").getBytes(UTF_8));
-        Reply reply = exchange.poll(Deadline.after(PROBE_TIMEOUT), PROBE_TIMEOUT);
+        Reply reply = exchange.poll(limit, PROBE_TIMEOUT);
         if (reply == null) {
             throw new SocketTimeoutException("no response");
         }

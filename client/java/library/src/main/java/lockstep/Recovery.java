@@ -40,6 +40,11 @@ final class Recovery {
     /** After a timeout before the reply began. The connection is reused if the reply still arrives. */
     void onSilence(Exchange exchange) {
         suspect(exchange);
+        keepForLateReply(exchange);
+    }
+
+    /** Returns the connection to the pool if the reply still arrives, and otherwise drops it. */
+    void keepForLateReply(Exchange exchange) {
         Deadline limit = Deadline.after(LATE_REPLY_TIMEOUT);
         lateReaders.execute(() -> readLateReply(exchange, limit));
     }
