@@ -17,6 +17,12 @@ def test_plaintext_needs_no_credentials(cluster, start, name):
         start(servers=[server], TLS_CA=None, TOKEN_FILE=None).acquire("a", name)
 
 
+@only("go", "node", "java")
+def test_plaintext_request_to_a_tls_proxy_fails_with_advice(cluster, start, name):
+    worker = start(TLS_CA=None, TOKEN_FILE=None)
+    assert "LOCKSTEP_TLS_CA" in str(worker.ask(f"acquire a {name} exclusive forever", "error"))
+
+
 def test_client_certificate(cluster, start, name):
     start(TOKEN_FILE=None, TLS_CERT="certs/app.crt", TLS_KEY="certs/app.key").acquire("a", name)
     assert cluster.holders(name)[0]["principal"] == "cert:app"

@@ -182,10 +182,10 @@ func readResponse(status int, body io.Reader, read func(io.Reader) error) error 
 	// A load balancer's error may be JSON too, but a proxy's repeats the status and has an upper-case reason.
 	problem := &ServerError{}
 	if json.Unmarshal(content, problem) == nil && problem.Status == status && problem.Reason == strings.ToUpper(problem.Reason) {
+		if problem.Reason == "TLS_REQUIRED" {
+			return errNeedsTLS
+		}
 		return problem
-	}
-	if status == http.StatusBadRequest && bytes.Contains(content, []byte("HTTPS")) {
-		return errNeedsTLS
 	}
 	return &ServerError{Status: status}
 }

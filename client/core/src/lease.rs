@@ -18,7 +18,9 @@ use lockstep_wire::{Correlation, FencingToken, mutant};
 pub use self::call::{LeaseCall, LeaseOperation, LeaseOptions};
 use crate::collections::{IdMap, SortedSet};
 use crate::config::ClientConfig;
-use crate::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target, describe_rejection};
+use crate::link::{
+    Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target, describe_rejection, should_log_retry,
+};
 use crate::outcome::{Action, CallId, ConnectionId, Event, Failure, LeaseGrant, Outcome};
 use crate::retry::{self, Attempts, Decision, Effect, RetryCounts, Sender};
 use crate::time::{LazyTimers, Time};
@@ -104,6 +106,7 @@ pub struct Leases {
     calls: IdMap<CallId, Pending>,
     unsent: SortedSet<CallId>,
     pub(super) retry_counts: RetryCounts,
+    pub(super) retry_to_log: Option<String>,
     /// Each call's next attempt or deadline.
     timers: LazyTimers<CallId>,
     refusals: u64,
@@ -123,6 +126,7 @@ impl Leases {
             calls: IdMap::default(),
             unsent: SortedSet::new(),
             retry_counts: RetryCounts::default(),
+            retry_to_log: None,
             timers: LazyTimers::default(),
             refusals: 0,
             events: VecDeque::new(),
@@ -188,7 +192,12 @@ impl Leases {
         while let Some(event) = self.link.poll_event() {
             match event {
                 LinkEvent::Ready => {}
-                LinkEvent::Retrying(_) => self.retry_counts.connects += 1,
+                LinkEvent::Retrying(count) => {
+                    self.retry_counts.connects += 1;
+                    if should_log_retry(count) {
+                        self.retry_to_log = Some(self.link.last_error());
+                    }
+                }
                 // That includes the calls that back off, because the next leader may accept them.
                 LinkEvent::Lost(_) => self.calls.sorted_keys().into_iter().for_each(|id| self.resend(id)),
                 LinkEvent::Failed(failure) => self.fail_all(&failure),

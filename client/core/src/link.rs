@@ -69,6 +69,12 @@ pub enum LinkEvent<T> {
     Failed(Failure),
 }
 
+/// Returns whether the [`LinkEvent::Retrying`] with this count deserves a warning. A failover takes a few
+/// retries, and the warnings get rarer during an outage.
+pub(crate) fn should_log_retry(count: u32) -> bool {
+    count > 2 && (count - 1).is_power_of_two()
+}
+
 /// A received frame.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "most frames are replies, and a box would allocate for each")]

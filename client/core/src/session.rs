@@ -21,7 +21,7 @@ use self::state::Session;
 use super::collections::{IdMap, SortedSet};
 use super::config::ClientConfig;
 use super::lease::Leases;
-use super::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target};
+use super::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target, should_log_retry};
 use super::outcome::{Action, CallId, ConnectionId, Event, SessionKey};
 use super::query::Query;
 use super::retry::RetryCounts;
@@ -50,7 +50,7 @@ pub struct ClientCore {
     was_denied: bool,
     retry_counts: RetryCounts,
     /// See [`ClientCore::poll_retry`].
-    has_retry_to_log: bool,
+    retry_to_log: Option<String>,
     calls: IdMap<CallId, Call>,
     /// Sessionless calls waiting to be sent.
     unsent: SortedSet<CallId>,
@@ -92,7 +92,7 @@ impl ClientCore {
             events: VecDeque::new(),
             was_denied: false,
             retry_counts: RetryCounts::default(),
-            has_retry_to_log: false,
+            retry_to_log: None,
             calls: IdMap::default(),
             unsent: SortedSet::new(),
             sessions: IdMap::default(),
@@ -244,10 +244,10 @@ impl ClientCore {
         std::mem::take(&mut self.was_denied)
     }
 
-    /// Returns whether the driver should log that reconnecting keeps failing. This gets rarer during an
+    /// Returns the cause if the driver should log that reconnecting keeps failing. This gets rarer during an
     /// outage.
-    pub fn poll_retry(&mut self) -> bool {
-        std::mem::take(&mut self.has_retry_to_log)
+    pub fn poll_retry(&mut self) -> Option<String> {
+        self.retry_to_log.take().or(self.leases.retry_to_log.take())
     }
 
     /// Returns the retries since the last call, without those of watches.
@@ -350,11 +350,12 @@ impl ClientCore {
                     }
                 }
                 LinkEvent::Lost(requests) => self.on_connection_lost(requests),
-                // A failover takes a few retries, and a pinned member may well be down.
                 LinkEvent::Retrying(count) => {
                     self.retry_counts.connects += 1;
-                    self.has_retry_to_log |=
-                        !self.config.is_pinned && count > 2 && (count - 1).is_power_of_two();
+                    // A pinned member may well be down.
+                    if !self.config.is_pinned && should_log_retry(count) {
+                        self.retry_to_log = Some(self.link.last_error());
+                    }
                 }
                 LinkEvent::Failed(failure) => self.fail_all(&failure),
             }

@@ -385,8 +385,8 @@ impl Driver {
                 }
             }
         }
-        if self.core.poll_retry() {
-            log!(WARN, last_error = self.core.last_error(); "cannot reach the cluster; retrying");
+        if let Some(last_error) = self.core.poll_retry() {
+            log!(WARN, last_error = last_error; "cannot reach the cluster; retrying");
         }
         self.report_retries();
         if self.core.poll_denial() {

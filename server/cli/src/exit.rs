@@ -19,8 +19,6 @@ pub const CORRUPT: u8 = 65;
 pub const NO_CLUSTER: u8 = 69;
 /// A request was rejected or its outcome is unknown, or the server failed and may be restarted.
 pub const FAILED: u8 = 70;
-/// `snapshot save`: the backup location shows that the cluster was rolled back.
-pub const ROLLED_BACK: u8 = 73;
 /// The cluster is out of disk space.
 pub const NO_SPACE: u8 = 74;
 /// The lock was not acquired within the allowed wait.

@@ -20,6 +20,10 @@ pub(crate) mod url;
 use self::store::{Store, StoreError};
 use self::url::ObjectUrl;
 
+/// The exit code of `snapshot save` if the backup location shows that the cluster was rolled back. The
+/// schedule acts on it.
+pub(crate) const EXIT_ROLLED_BACK: u8 = 73;
+
 #[cfg(any(target_os = "linux", not(feature = "s3")))]
 const NO_S3: &str = "this build has no S3 support; use a packaged build, or rebuild with `--features s3`";
 

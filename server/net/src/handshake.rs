@@ -65,6 +65,13 @@ pub async fn binary(
     Ok((connection, established))
 }
 
+/// The response to plaintext on an HTTPS port. Clients act on its `reason`; see `docs/guide/proxy.md`.
+const TLS_REQUIRED: &str = concat!(
+    "HTTP/1.0 400 Bad Request\r\ncontent-type: application/problem+json\r\n\r\n",
+    r#"{"status":400,"reason":"TLS_REQUIRED","detail":"this port requires HTTPS"}"#,
+    "\n",
+);
+
 /// Completes the TLS handshake of an HTTP port. A plaintext request gets a response that asks for HTTPS.
 ///
 /// # Errors
@@ -81,7 +88,7 @@ pub async fn https(
     let mut is_first_step = true;
     let step = |input: &[u8], output: &mut Vec<u8>| {
         if std::mem::take(&mut is_first_step) && input[0].is_ascii_uppercase() {
-            output.extend(b"HTTP/1.0 400 Bad Request\r\n\r\nthis port requires HTTPS\n");
+            output.extend(TLS_REQUIRED.as_bytes());
             return Err(ChannelError::Failed("plaintext on a TLS port; use HTTPS".to_owned()));
         }
         let progress = feed(&mut session, input);

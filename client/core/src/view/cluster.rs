@@ -22,7 +22,7 @@ pub struct MemberInfo {
     pub is_reachable: bool,
     /// Whether the member has stopped acknowledging entries. Known only to the leader.
     pub is_stalled: bool,
-    /// Whether the member acknowledges no entries because a snapshot or a backlog is still on its way to it.
+    /// Whether the member acknowledges no entries because it is still receiving a snapshot or a backlog.
     pub is_catching_up: bool,
     /// Whether the link to the member is down only because a large frame does not cross it.
     pub is_probe_lost: bool,

@@ -19,6 +19,7 @@ export class PlaintextError extends Error {}
 /** Returns the reply in a body or in an event's data, or throws. */
 export function parseReply<M extends Method>(method: M, { status }: Exchange, text: string): Replies[M] {
   const body = parseObject(text);
+  if (body?.reason === "TLS_REQUIRED") throw new PlaintextError("HTTP status 400");
   if (typeof body?.reason === "string" && typeof body.status === "number") {
     throw new Rejection(body as unknown as Problem);
   }
@@ -26,8 +27,6 @@ export function parseReply<M extends Method>(method: M, { status }: Exchange, te
   // 423 is an acquire's usual reply if it has no grant.
   const isReply = status === 200 || (status === 423 && field === "outcome");
   if (isReply && body && (!field || field in body)) return body as unknown as Replies[M];
-  if (status === 400 && text.includes("this port requires HTTPS"))
-    throw new PlaintextError("HTTP status 400");
   throw new Error(`HTTP status ${status}, with a body that is not from a Lockstep proxy`);
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::NAME;
+use super::{Log, NAME};
 use crate::testing::Cell;
 use crate::{EndReason, Error, ErrorKind, LeaseKey, LeaseStatus, blocking};
 
@@ -160,4 +160,16 @@ fn blocking_lease_learns_of_revokes_when_renewed() {
     cell.revoke(NAME);
     assert!(matches!(lease.renew(HOUR), Err(Error::LeaseEnded { reason: EndReason::Revoked, .. })));
     assert!(lease.fence().is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_of_a_lease_call_are_logged_within_seconds() {
+    let log = Log::capture();
+    let cell = Cell::new();
+    let client = cell.client();
+    cell.partition(&client);
+    let lease = client.lock(NAME).lease(HOUR);
+    timeout(5 * SECOND, lease.acquire()).await.unwrap_err();
+    let text = log.finish();
+    assert!(text.contains("cannot reach the cluster; retrying"), "{text}");
 }

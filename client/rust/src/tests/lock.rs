@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::{NAME, OTHER, TTL};
+use super::{Log, NAME, OTHER, TTL};
 use crate::testing::Cell;
 use crate::{Error, ErrorKind, blocking};
 
@@ -408,11 +408,7 @@ async fn wait_bounds_a_try_during_an_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn retries_are_logged_and_each_lost_lock_once() {
-    // With a single dispatcher, tracing would cache the disinterest of other tests' threads.
-    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
-    let (reader, writer) = std::io::pipe().unwrap();
-    let log = tracing_subscriber::fmt().with_ansi(false).with_writer(Arc::new(writer)).finish();
-    let log = tracing::subscriber::set_default(log);
+    let log = Log::capture();
     let cell = Cell::new();
     let mut expected = Vec::new();
     let client = cell.client();
@@ -433,8 +429,7 @@ async fn retries_are_logged_and_each_lost_lock_once() {
         cell.reconnect(&client);
         assert!(guard.release().await.is_err());
     }
-    drop(log);
-    let text = std::io::read_to_string(reader).unwrap();
+    let text = log.finish();
     let losses: Vec<_> = text.lines().filter_map(|line| Some(line.split_once("lock lost ")?.1)).collect();
     assert_eq!(losses, expected);
     assert!((1..10).contains(&text.matches("cannot reach the cluster; retrying").count()), "{text}");

@@ -1,11 +1,10 @@
 //! Tests of common situations: health checks, nested acquires and short time limits.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{NAME, OTHER, TTL};
+use super::{Log, NAME, OTHER, TTL};
 use crate::testing::Cell;
 use crate::{Error, ErrorKind, Lock, blocking};
 
@@ -64,11 +63,7 @@ async fn busy_error_says_whether_this_client_is_the_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn long_wait_for_an_own_hold_is_logged_once_per_hold() {
-    // With a single dispatcher, tracing would cache the disinterest of other tests' threads.
-    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
-    let (reader, writer) = std::io::pipe().unwrap();
-    let log = tracing_subscriber::fmt().with_ansi(false).with_writer(Arc::new(writer)).finish();
-    let log = tracing::subscriber::set_default(log);
+    let log = Log::capture();
     let client = Cell::new().client();
     for is_lease in [false, true] {
         let lock = client.lock(NAME).wait(3 * TTL);
@@ -82,8 +77,7 @@ async fn long_wait_for_an_own_hold_is_logged_once_per_hold() {
         sleep(9 * SECOND).await;
     };
     tokio::join!(take_turn(SECOND), take_turn(2 * SECOND), take_turn(3 * SECOND));
-    drop(log);
-    let text = std::io::read_to_string(reader).unwrap();
+    let text = log.finish();
     assert_eq!(text.matches(OWN_HOLD).count(), 2, "{text}");
     assert_eq!(text.matches(NAME).count(), 2, "{text}");
 }

@@ -3,7 +3,7 @@
 //! Heartbeats bypass the disk and the entry stream, so they do not prove that a cell can commit. Commits and
 //! members are stalled only if they make no progress at all, however large the backlog.
 //!
-//! On a slow link, a follower's indexes can stand still while it receives a snapshot, a large append, or the
+//! On a slow link, a follower's indexes may not advance while it receives a snapshot, a large append, or the
 //! appends of other cells that share the link. It is then *catching up*. That is not reported as a stall, but
 //! the follower is equally unfit to count towards a quorum or to lead.
 

@@ -11,7 +11,6 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use lockstep_cli::exit;
 use lockstep_node::status::StatusHandle;
 use lockstep_node::{BackupStats, NodeError};
 use lockstep_tls::ServerOptions;
@@ -23,8 +22,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use super::NO_S3;
 use super::url::ObjectUrl;
+use super::{EXIT_ROLLED_BACK, NO_S3};
 
 /// Maximum time between leadership checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -234,7 +233,7 @@ impl Scheduler {
         // Only a new backup shows that a rollback is over.
         let output = self.run_child(if self.stats.is_rolled_back { Duration::ZERO } else { period }).await;
         let code = output.as_ref().ok().and_then(|output| output.as_ref()?.status.code());
-        let is_rolled_back = code == Some(exit::ROLLED_BACK.into());
+        let is_rolled_back = code == Some(EXIT_ROLLED_BACK.into());
         let outcome = output.and_then(|output| output.as_ref().map(parse_report).transpose());
         let delay = match outcome {
             Ok(None) => Duration::ZERO,

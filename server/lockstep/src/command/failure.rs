@@ -2,6 +2,7 @@
 
 use lockstep_cli::{exit, print_stderr};
 
+use crate::backup::EXIT_ROLLED_BACK;
 use crate::backup::store::{ErrorKind, StoreError};
 
 /// An error message and exit code.
@@ -39,7 +40,7 @@ impl From<StoreError> for Failure {
         let code = match error.kind {
             ErrorKind::Denied => exit::DENIED,
             ErrorKind::Corrupt => exit::CORRUPT,
-            ErrorKind::RolledBack => exit::ROLLED_BACK,
+            ErrorKind::RolledBack => EXIT_ROLLED_BACK,
             ErrorKind::Gone | ErrorKind::Other => exit::FAILED,
         };
         Failure { message: error.message, code }

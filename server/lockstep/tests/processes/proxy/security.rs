@@ -89,7 +89,9 @@ fn cell_authorizes_the_callers_certificate_or_token() {
                 assert_eq!(reason(caller.client().await.get_lock(get_lock()).await).0, Code::Unauthenticated);
             }
             assert_eq!(anonymous.get("/readyz").await.0, 200);
-            assert_eq!(proxy.get("/readyz").await, (400, "this port requires HTTPS\n".to_owned()));
+            let (status, body) = proxy.get("/readyz").await;
+            assert_eq!(status, 400);
+            assert_eq!(serde_json::from_str::<serde_json::Value>(&body).unwrap()["reason"], "TLS_REQUIRED");
             connections.push((shop, with_tls(proxy, &cluster, Some("shop"))));
         }
         let local = ApiClient { token: token.clone(), ..sidecar };

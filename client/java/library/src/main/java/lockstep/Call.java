@@ -268,7 +268,7 @@ final class Call implements AutoCloseable {
             proxy.recovery.onUnavailable(takeExchange());
         }
         close();
-        if (reply.isProxyError() && !wasOutdated && !shouldRetry(reply)) {
+        if (reply.isProxyError() && !wasOutdated && !reply.demandsTls() && !shouldRetry(reply)) {
             throw error;
         }
         String advice = "rejected a plaintext request; to enable TLS, set LOCKSTEP_TLS_CA to the cluster's ca.crt";

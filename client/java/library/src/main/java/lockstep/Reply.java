@@ -34,7 +34,7 @@ record Reply(int status, String raw, JsonObject body, Validity sent) {
 
     /** Whether this is how a proxy's TLS port answers plaintext. */
     boolean demandsTls() {
-        return status == 400 && raw.contains("this port requires HTTPS");
+        return isProxyError() && text("reason").equals("TLS_REQUIRED");
     }
 
     boolean isRetryable() {
