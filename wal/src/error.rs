@@ -147,7 +147,8 @@ impl fmt::Display for RecoveryError {
             RecoveryError::NoSegments { shard } => {
                 write!(
                     f,
-                    "shard {shard} is formatted but has no segments; check that the right disk is mounted"
+                    "shard {shard} is formatted but has no segments; check that the right disk is mounted, and \
+                     see docs/ops/runbook.md"
                 )
             }
             RecoveryError::SegmentMissing { file } => write!(f, "{file} is missing; {REMEDY}"),

@@ -275,9 +275,13 @@ pub fn accept<'c>(
             None => Ok(Accepted::Exchange),
         },
         (Role::PeerControl(peer) | Role::PeerBulk(peer) | Role::PeerStreams(peer), Port::Peer) => {
-            match peer_mismatch(local, &peer)
-                .or_else(|| incarnation_conflict(cells, peer.node, peer.incarnation, peer.epoch))
-            {
+            if let Some(mismatch) = peer_mismatch(local, &peer) {
+                // A restore resets the ids of nodes that were replaced.
+                let restore =
+                    cells.into_iter().find_map(|it| it.describe_mixed_restore(peer.node, peer.epoch));
+                return reject(Status::Denied, restore.unwrap_or(mismatch));
+            }
+            match incarnation_conflict(cells, peer.node, peer.incarnation, peer.epoch) {
                 Some(detail) => reject(Status::Denied, detail),
                 None => Ok(Accepted::Peer { node: peer.node, incarnation: peer.incarnation }),
             }
@@ -289,7 +293,8 @@ pub fn accept<'c>(
 fn peer_mismatch(local: &Identity, peer: &PeerIdentity) -> Option<String> {
     if peer.to != local.node {
         return Some(format!(
-            "this is node {}, not node {}; check the addresses in the configuration",
+            "this is node {}, not node {}; check the addresses in the configuration, or run \
+             `lockstep health` if a node was restored",
             local.node, peer.to
         ));
     }

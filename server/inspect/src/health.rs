@@ -99,8 +99,8 @@ impl Health {
             (
                 WAITING_FOR_INIT,
                 format!(
-                    "{last_error}. If the cluster has granted locks before, \
-                     start the nodes that still have data. If none has, restore it instead"
+                    "{last_error}. If the cluster has granted locks before, do not initialize it. Add the \
+                     nodes that still have data to --endpoints, and check that they run. {LOST_GROUP_ADVICE}"
                 ),
             )
         } else {
@@ -511,10 +511,12 @@ impl CellFindings {
             );
             self.degraded("member stalled", subject, text);
         }
-        let Some(reply) = reply else { return self.check_silent_member(member, members) };
-        if let Some(mixed) = MixedRestore::find(members).filter(|mixed| mixed.restored.contains(node)) {
+        if let Some(mixed) = MixedRestore::find(members)
+            && (mixed.restored.contains(node) || mixed.restored_addresses.contains(&member.address))
+        {
             return self.degraded(PARTLY_RESTORED, subject, mixed.describe());
         }
+        let Some(reply) = reply else { return self.check_silent_member(member, members) };
         if reply.role == "bootstrapping" {
             let text = format!(
                 "node {node} has no state for this cell; its data directory may have been reformatted, \

@@ -92,7 +92,10 @@ impl MemoryDemand {
         if let Some(limit) = limit.filter(|limit| needed_mib > limit.mib) {
             let fitting_mib = self.fitting_quota_mib(limit);
             let remedy = if fitting_mib < DEFAULT_MIB_MIN {
-                String::new()
+                format!(
+                    "; even the lowest default quota needs {} MiB",
+                    self.peak_mib(self.default_quota_mib(Some(limit)))
+                )
             } else {
                 format!(
                     ", or lower `cell_memory_mib` to {fitting_mib} if the cells' state is smaller than that"

@@ -60,6 +60,60 @@ pub fn restore(
     if is_empty(data)? {
         formatted = Some(format(data, options, &[(marker::RESTORING_FILE, "")])?);
     }
+    let Target { mut directory, superblock, missing } = open_target(data, options, states)?;
+    let was_already_restored = missing.is_empty();
+    marker::mark_restoring(data)
+        .and_then(|()| level::mark_used(data))
+        .map_err(|error| data_error(error.to_string()))?;
+    for InitialState { cell, id, table } in states.iter_mut().filter(|it| missing.contains(&it.cell)) {
+        let salt = random()?;
+        let opened =
+            Log::open(&mut directory, &superblock, shard_of(&superblock, *cell), salt, &mut |_, _| {});
+        let (mut log, _) = opened.map_err(|error| data_error(error.to_string()))?;
+        table.begin_snapshot();
+        let written = log.restore(&mut directory, *cell, *id, &mut |out| {
+            table.write_snapshot(out, SNAPSHOT_CHUNK_BYTES_MAX)
+        });
+        written.map_err(|failure| match failure {
+            Failure::Disk { error: DiskError::NoSpace, .. } => data_error(format!(
+                "not enough disk space for the snapshot of cell {cell}; free some space and rerun the \
+                 command, or restore to a larger volume"
+            )),
+            _ => data_error(failure.to_string()),
+        })?;
+    }
+    // A waiting node opens the directory as soon as the marker is gone.
+    drop(directory);
+    marker::unmark(data).map_err(|error| data_error(error.to_string()))?;
+    Ok(RestoreOutcome { was_already_restored, formatted })
+}
+
+/// Checks, without changing it, that [`restore`] would not refuse the directory for its contents.
+///
+/// # Errors
+/// Fails if the directory is in use, or has other data than that of the same restore.
+pub fn check_target(
+    data: &Path,
+    options: &FormatOptions,
+    states: &mut [InitialState],
+) -> Result<(), NodeError> {
+    if is_empty(data)? { Ok(()) } else { open_target(data, options, states).map(drop) }
+}
+
+/// A locked directory that holds nothing but a part of the restore.
+struct Target {
+    directory: DataDirectory,
+    superblock: Superblock,
+    /// The cells that remain to be written.
+    missing: Vec<CellId>,
+}
+
+fn open_target(
+    data: &Path,
+    options: &FormatOptions,
+    states: &mut [InitialState],
+) -> Result<Target, NodeError> {
+    let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
     let mut directory = DataDirectory::open(data).map_err(|error| data_error(error.to_string()))?;
     let superblock = lock_directory(&mut directory).map_err(|error| data_error(error.to_string()))?;
     let Superblock { cluster, node, cells, shards, .. } = superblock;
@@ -78,14 +132,12 @@ pub fn restore(
     if [JOIN_FILE, DIRECTORY_FILE].iter().any(|name| data.join(name).exists()) {
         return Err(data_error(format!("directory already contains cluster data; {MOVE_ASIDE}")));
     }
-    let shard_of =
-        |cell| ShardId(superblock.placement().shard_of(cell).expect("a restored node has every cell"));
-    // Check every cell before writing any.
     let mut missing = Vec::new();
-    for state in states {
-        let InitialState { cell, id, table } = state;
-        match inspect_cell(&mut directory, &superblock, shard_of(*cell), *cell).map_err(data_error)? {
-            CellContents::Empty => missing.push(state),
+    for InitialState { cell, id, table } in states {
+        match inspect_cell(&mut directory, &superblock, shard_of(&superblock, *cell), *cell)
+            .map_err(data_error)?
+        {
+            CellContents::Empty => missing.push(*cell),
             CellContents::Restored(existing)
                 if existing == *id && snapshot_matches(&mut directory, *cell, *id, table) => {}
             CellContents::Restored(existing) => {
@@ -99,30 +151,11 @@ pub fn restore(
             }
         }
     }
-    let was_already_restored = missing.is_empty();
-    marker::mark_restoring(data)
-        .and_then(|()| level::mark_used(data))
-        .map_err(|error| data_error(error.to_string()))?;
-    for InitialState { cell, id, table } in missing {
-        let salt = random()?;
-        let opened = Log::open(&mut directory, &superblock, shard_of(*cell), salt, &mut |_, _| {});
-        let (mut log, _) = opened.map_err(|error| data_error(error.to_string()))?;
-        table.begin_snapshot();
-        let written = log.restore(&mut directory, *cell, *id, &mut |out| {
-            table.write_snapshot(out, SNAPSHOT_CHUNK_BYTES_MAX)
-        });
-        written.map_err(|failure| match failure {
-            Failure::Disk { error: DiskError::NoSpace, .. } => data_error(format!(
-                "not enough disk space for the snapshot of cell {cell}; free some space and rerun the \
-                 command, or restore to a larger volume"
-            )),
-            _ => data_error(failure.to_string()),
-        })?;
-    }
-    // A waiting node opens the directory as soon as the marker is gone.
-    drop(directory);
-    marker::unmark(data).map_err(|error| data_error(error.to_string()))?;
-    Ok(RestoreOutcome { was_already_restored, formatted })
+    Ok(Target { directory, superblock, missing })
+}
+
+fn shard_of(superblock: &Superblock, cell: CellId) -> ShardId {
+    ShardId(superblock.placement().shard_of(cell).expect("a restored node has every cell"))
 }
 
 const MOVE_ASIDE: &str = "move its contents elsewhere, and keep them until the restored cluster works";

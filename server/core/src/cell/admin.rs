@@ -61,16 +61,20 @@ impl Cell {
         epoch: Epoch,
     ) -> Option<String> {
         let reason = self.raft.incarnation_conflict(node, incarnation)?;
-        if let Some(old_epoch) = self.epoch().filter(|own| *own < epoch) {
-            let old = self.config.node;
-            return Some(format!(
-                "node {node} was restored with epoch {epoch}, but node {old} still has the data of epoch \
-                 {old_epoch}; `lockstep health` names all nodes on each side. If the restore was intended, \
-                 stop node {old}, keep its data, and restore it too. If it was a mistake, stop node {node}. \
-                 {MIXED_RESTORE_ADVICE}"
-            ));
-        }
-        Some(rejection_message(self.config.cell, node, reason))
+        let mixed_restore = self.describe_mixed_restore(node, epoch);
+        Some(mixed_restore.unwrap_or_else(|| rejection_message(self.config.cell, node, reason)))
+    }
+
+    /// Explains a rejection of the peer `node` if its `epoch` shows that a restore has omitted this replica.
+    pub fn describe_mixed_restore(&self, node: NodeId, epoch: Epoch) -> Option<String> {
+        let old_epoch = self.epoch().filter(|own| *own < epoch)?;
+        let old = self.config.node;
+        Some(format!(
+            "node {node} was restored with epoch {epoch}, but node {old} still has the data of epoch \
+             {old_epoch}; `lockstep health` names all nodes on each side. If the restore was intended, \
+             stop node {old}, keep its data, and restore it too. If it was a mistake, stop node {node}. \
+             {MIXED_RESTORE_ADVICE}"
+        ))
     }
 
     /// Proposes a membership change, whose reply follows when the entry is applied. A change that is already

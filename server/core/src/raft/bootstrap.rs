@@ -106,7 +106,7 @@ pub(crate) fn rejection_message(cell: CellId, node: NodeId, reason: PeerRejectio
     match reason {
         PeerRejection::IncarnationMismatch => format!(
             "cell {cell}: node {node} is running with a different data directory than the member with \
-             that id and may not vote. Stop it and see docs/ops/runbook.md"
+             that id and may not vote. Run `lockstep health`, and see docs/ops/runbook.md"
         ),
         PeerRejection::MembersMismatch => format!(
             "cell {cell}: node {node} is configured with a different member list; \

@@ -15,19 +15,24 @@ pub(crate) struct MixedRestore {
     epoch: Epoch,
     old: BTreeSet<NodeId>,
     old_epoch: Epoch,
+    /// A restore resets the ids of nodes that were replaced, so only addresses identify the machines.
+    pub(crate) restored_addresses: Vec<String>,
+    old_addresses: Vec<String>,
 }
 
 impl MixedRestore {
     pub(crate) fn find(members: &StatusReplies) -> Option<MixedRestore> {
-        let replies = members.values().flatten();
-        let old = replies.clone().filter(|status| status.lineage.is_bootstrapped());
-        let old_epoch = old.clone().map(|status| status.lineage.epoch).max()?;
-        let restored = replies.filter(|it| it.role == "bootstrapping" && it.lineage.epoch > old_epoch);
+        let replies = members.iter().filter_map(|(address, reply)| Some((address, reply.as_ref().ok()?)));
+        let old = replies.clone().filter(|(_, status)| status.lineage.is_bootstrapped());
+        let old_epoch = old.clone().map(|(_, status)| status.lineage.epoch).max()?;
+        let restored = replies.filter(|(_, it)| it.role == "bootstrapping" && it.lineage.epoch > old_epoch);
         Some(MixedRestore {
-            epoch: restored.clone().map(|status| status.lineage.epoch).max()?,
-            restored: restored.map(|status| status.node).collect(),
-            old: old.map(|status| status.node).collect(),
+            epoch: restored.clone().map(|(_, status)| status.lineage.epoch).max()?,
+            restored: restored.clone().map(|(_, status)| status.node).collect(),
+            old: old.clone().map(|(_, status)| status.node).collect(),
             old_epoch,
+            restored_addresses: restored.map(|(address, _)| address.clone()).collect(),
+            old_addresses: old.map(|(address, _)| address.clone()).collect(),
         })
     }
 
@@ -38,7 +43,10 @@ impl MixedRestore {
         format!(
             "the restore with epoch {epoch} ran on {restored}, but the data of epoch {old_epoch} is still in \
              use on {old}. If the restore was intended, stop {old}, keep that data elsewhere, and restore \
-             there too. If it was a mistake, stop {restored}. {MIXED_RESTORE_ADVICE}"
+             there too. If it was a mistake, stop {restored}. The restored data is at {}, and the old data \
+             at {}. {MIXED_RESTORE_ADVICE}",
+            self.restored_addresses.join(", "),
+            self.old_addresses.join(", ")
         )
     }
 }

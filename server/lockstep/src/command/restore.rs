@@ -20,7 +20,7 @@ use lockstep_core::table::{Durations, Limits, RestoredRoutes, Table};
 use lockstep_inspect::text::pluralize;
 use lockstep_inspect::timestamp::rfc3339;
 use lockstep_node::format::{FormatOptions, Sizing};
-use lockstep_node::restore::{InitialState, restore};
+use lockstep_node::restore::{InitialState, check_target, restore};
 use lockstep_wire::{CellId, CellSet, Epoch, LogIndex, NodeId, SnapshotId, Term};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -174,6 +174,8 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
         return Err(Failure::usage(format!("nothing was changed: restore needs --grace.\n{advice}")));
     };
     let (mut states, cells) = initial_states(&mut sources, &survey, epoch, &grace)?;
+    // A claim by a refused command would make its retry look like a repeat of an earlier restore.
+    check_target(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
     claim_epoch(args, &sources, &epochs, epoch)?;
     let outcome =
         restore(&settings.node.data, &format, &mut states).or_else(|error| fail(error.to_string()))?;
@@ -459,8 +461,9 @@ impl Survey {
     fn describe_holds(&self) -> String {
         let mut text = self.leases.describe() + &self.delays.describe();
         if self.was_in_grace_period {
-            text += "It was saved in the grace period of a restore. Holders from before that restore may \
-                still be running, and only an earlier epoch's backup lists them.\n";
+            text += "A backup was saved in the grace period of a restore, which can lengthen the wait. \
+                Holders from before that restore may still be running, and only an \
+                earlier epoch's backup lists them.\n";
         }
         text
     }

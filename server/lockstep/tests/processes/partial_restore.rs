@@ -55,6 +55,25 @@ fn restored_node_among_old_ones_is_named_and_can_be_replaced() {
 }
 
 #[test]
+fn restore_is_recognized_although_it_resets_the_ids_of_replaced_nodes() {
+    let mut fleet = Fleet::start(3, 2);
+    let cli = fleet.cli(1);
+    for node in [2, 3] {
+        fleet.wipe(node);
+        fleet.start_nodes(&[node]);
+        cli.eventually(&format!("members replace {node} {}", fleet.client(node)), 0, "");
+        cli.eventually("health", 0, "healthy");
+    }
+    cli.ok("snapshot save backup");
+    (1..=3).for_each(|node| fleet.kill(node));
+    restore(&mut fleet, 3, "0s");
+    fleet.start_nodes(&[1, 2, 3]);
+    cli.eventually("health", 1, &format!("The restored data is at {}, and the old", fleet.client(3)));
+    let sides = "node 3 was restored with epoch 1, but node 4 still has the data of epoch 0";
+    await_stderr(fleet.process(2), sides);
+}
+
+#[test]
 fn node_with_another_grace_period_is_named() {
     let mut fleet = stopped_fleet();
     for (node, grace) in [(1, "0s"), (2, "1m"), (3, "0s")] {

@@ -162,8 +162,15 @@ pub(crate) fn check_epoch_claims(mut fleet: Fleet, url: &str) {
     let repeated = cli.fails(&format!("{restore} --epoch 2"), 0, "If a cluster has already run in epoch 2");
     assert!(repeated.contains("--epoch 3"), "{repeated:?}");
 
+    // A refused restore claims nothing.
+    cli.fails(&format!("{restore} --epoch 5"), 70, "already restored from a different backup");
+    cli.fails(&restore, 2, "--epoch 3 --grace");
+
     // The claim of an abandoned restore stops no backup, and outlasts retention.
-    cli.fails(&format!("{restore} --epoch 5"), 70, "");
+    std::fs::rename(fleet.data(1), cli.path("kept")).unwrap();
+    cli.ok(&format!("{restore} --epoch 5"));
+    fleet.wipe(1);
+    std::fs::rename(cli.path("kept"), fleet.data(1)).unwrap();
     fleet.start_nodes(&[1]);
     cli.eventually(&format!("snapshot save {url} --keep 1"), 0, "/epoch-2/");
     cli.prints(&format!("snapshot save {url} --keep 1"), "deleted");

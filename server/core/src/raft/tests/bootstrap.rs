@@ -163,11 +163,11 @@ fn wiped_member_is_rejected_and_never_votes() {
         72.8   3>2  hello
         72.8   2>3  hello bootstrapped
         73.0   1>3  rejected IncarnationMismatch
-        73.0   1    reports: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see docs/ops/runbook.md
+        73.0   1    reports: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Run `lockstep health`, and see docs/ops/runbook.md
         73.0   2>3  rejected IncarnationMismatch
-        73.0   2    reports: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see docs/ops/runbook.md
-        73.2   3    reports: rejected by node 1: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see docs/ops/runbook.md
-        73.2   3    reports: rejected by node 2: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see docs/ops/runbook.md
+        73.0   2    reports: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Run `lockstep health`, and see docs/ops/runbook.md
+        73.2   3    reports: rejected by node 1: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Run `lockstep health`, and see docs/ops/runbook.md
+        73.2   3    reports: rejected by node 2: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Run `lockstep health`, and see docs/ops/runbook.md
     "#]].assert_eq(&cluster.end_trace());
 
     cluster.note("the wiped member does not count towards a majority");
@@ -204,7 +204,7 @@ fn wipe_during_bootstrap_is_reported() {
     expect![[r#"
         cell 7 is not bootstrapped on this node: waiting for node 1 to connect and store the manifest. If it is running, check its log; it may be rejecting this node for having a different data directory
         rejected by node 1: cell 7 is not bootstrapped: node 3 was reformatted during bootstrap. No write was acknowledged. If no other cell on these nodes is bootstrapped, empty all members and rerun `lockstep init`
-        rejected by node 2: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Stop it and see docs/ops/runbook.md"#]].assert_eq(&reports.join("\n"));
+        rejected by node 2: cell 7: node 3 is running with a different data directory than the member with that id and may not vote. Run `lockstep health`, and see docs/ops/runbook.md"#]].assert_eq(&reports.join("\n"));
 }
 
 #[test]

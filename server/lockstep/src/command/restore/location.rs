@@ -75,7 +75,10 @@ fn choose<'a>(prefix: &ObjectUrl, backups: &'a [Backup]) -> Result<Vec<&'a Backu
         return Err(format!("{prefix} has backups of several clusters ({clusters}); {advice}"));
     }
     let Some(header) = backups.iter().map(|it| &it.header).max_by_key(|header| header.epoch()) else {
-        return Err(format!("{prefix}: no such backup, and no backups below this prefix"));
+        return Err(format!(
+            "{prefix}: no such backup, and no backups below this prefix; check the path and the mount. Omit it \
+             only if no backup was ever saved there"
+        ));
     };
     let mut chosen: Vec<&Backup> = Vec::new();
     for cell in CellSet::all(header.cells()).iter() {
