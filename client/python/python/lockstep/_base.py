@@ -277,8 +277,9 @@ class BaseLock(Scoped):
         for name in names:
             if not isinstance(name, str):
                 raise TypeError(
-                    f"a lock name must be a str, got {type(name).__name__}; every positional argument of lock() is "
-                    "a name. Use lock(name, timeout=30) to limit the wait, or lock(name).lease(30) for a TTL"
+                    f"a lock name must be a str, got {type(name).__name__}; every positional argument of "
+                    "lock() is a name. Use lock(name, timeout=30) to limit the wait, or lock(name).lease(30) "
+                    "for a TTL"
                 )
         timeout = seconds(options.get("timeout"))
         self._client = client
