@@ -72,7 +72,7 @@ impl Cell {
         Some(format!(
             "node {node} was restored with epoch {epoch}, but node {old} still has the data of epoch \
              {old_epoch}; `lockstep health` names all nodes on each side. If the restore was intended, \
-             stop node {old}, keep its data, and restore it too. If it was a mistake, stop node {node}. \
+             stop node {old}, and keep its data. If it was a mistake, stop node {node}. \
              {MIXED_RESTORE_ADVICE}"
         ))
     }

@@ -42,9 +42,9 @@ impl MixedRestore {
         let old = format_nodes(&self.old);
         format!(
             "the restore with epoch {epoch} ran on {restored}, but the data of epoch {old_epoch} is still in \
-             use on {old}. If the restore was intended, stop {old}, keep that data elsewhere, and restore \
-             there too. If it was a mistake, stop {restored}. The restored data is at {}, and the old data \
-             at {}. {MIXED_RESTORE_ADVICE}",
+             use on {old}. If the restore was intended, stop {old}, and keep that data, which may be newer \
+             than the backup. If it was a mistake, stop {restored}. The restored data is at {}, and the old \
+             data at {}. {MIXED_RESTORE_ADVICE}",
             self.restored_addresses.join(", "),
             self.old_addresses.join(", ")
         )
