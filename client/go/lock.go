@@ -79,8 +79,24 @@ func (l *Lock) update(g *grant) {
 }
 
 func (l *Lock) lost(reason error) error {
-	return fmt.Errorf("lockstep: %s: %w: %w", l.name, ErrLost, reason)
+	return &endError{name: l.name, causes: []error{ErrLost, reason}}
 }
+
+// An endError says why a lock has ended. Every grant creates two, so it is formatted only on demand.
+type endError struct {
+	name   string
+	causes []error
+}
+
+func (e *endError) Error() string {
+	message := "lockstep: " + e.name
+	for _, cause := range e.causes {
+		message += ": " + cause.Error()
+	}
+	return message
+}
+
+func (e *endError) Unwrap() []error { return e.causes }
 
 func (l *Lock) lose(reason error) {
 	l.life.end(l.lost(reason))
@@ -232,6 +248,7 @@ func (l *Lock) startRelease() {
 		}
 		go func() {
 			defer l.client.tasks.Done()
+			growStack(0)
 			l.finishRelease(l.sendRelease())
 		}()
 	})
@@ -250,7 +267,7 @@ func (l *Lock) releaseAfter(delay time.Duration) {
 // markReleased ends the lock locally.
 func (l *Lock) markReleased() {
 	l.Err() // A deadline that has passed takes precedence over the release.
-	l.life.end(fmt.Errorf("lockstep: %s: %w", l.name, ErrReleased))
+	l.life.end(&endError{name: l.name, causes: []error{ErrReleased}})
 }
 
 func (l *Lock) finishRelease(err error) {
@@ -301,4 +318,14 @@ func (l *Lock) reportLoss(err error) {
 	if session := l.claim.session; !session.isPrivate || session.err() == nil {
 		l.client.logger.Warn("lockstep: lock lost", "name", l.name, "fence", l.fence, "error", err)
 	}
+}
+
+// growStack enlarges a new goroutine's stack in one step, while it is almost empty. An HTTP request would otherwise make
+// the runtime copy it several times. The parameter and the result keep the compiler from removing the array.
+//
+//go:noinline
+func growStack(index int) byte {
+	var frame [6 << 10]byte
+	frame[index] = 1
+	return frame[index+1]
 }

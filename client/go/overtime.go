@@ -51,7 +51,7 @@ func (r *replyTimes) timeLeft(s settings) time.Duration {
 // limitAcquire returns a context that ends with ErrUnavailable when a try or a timed wait must give up.
 func (c *Client) limitAcquire(ctx context.Context, s settings) (context.Context, context.CancelFunc) {
 	if s.wait == nil {
-		return context.WithCancel(ctx)
+		return ctx, func() {}
 	}
 	end := time.Time(s.waitUntil)
 	if *s.wait <= 0 {

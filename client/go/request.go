@@ -10,6 +10,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"strconv"
 	"strings"
 	"time"
 
@@ -56,6 +57,33 @@ var (
 
 // fields is the JSON body of a request.
 type fields map[string]any
+
+// encode is like json.Marshal, but needs no reflection for the values of the frequent calls.
+func (f fields) encode() ([]byte, error) {
+	out := append(make([]byte, 0, 256), '{')
+	for name, value := range f {
+		if len(out) > 1 {
+			out = append(out, ',')
+		}
+		out = append(appendQuoted(out, name), ':')
+		if number, isNumber := value.(uint64); isNumber {
+			out = strconv.AppendUint(out, number, 10)
+		} else if text, isText := value.(string); isText && !strings.ContainsFunc(text, needsEscape) {
+			out = appendQuoted(out, text)
+		} else if encoded, err := json.Marshal(value); err == nil {
+			out = append(out, encoded...)
+		} else {
+			return nil, err
+		}
+	}
+	return append(out, '}'), nil
+}
+
+func needsEscape(r rune) bool { return r < ' ' || r > '~' || r == '"' || r == '\\' }
+
+func appendQuoted(out []byte, text string) []byte {
+	return append(append(append(out, '"'), text...), '"')
+}
 
 // A request is one call, with the history of its attempts.
 type request struct {
@@ -155,7 +183,7 @@ func (t *transport) attempt(ctx context.Context, r *request, read func(io.Reader
 }
 
 func (t *transport) newPost(ctx context.Context, base string, r *request) (*http.Request, error) {
-	body, err := json.Marshal(r.body)
+	body, err := r.body.encode()
 	if err != nil {
 		return nil, err
 	}
