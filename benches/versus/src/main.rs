@@ -71,6 +71,9 @@ struct Arguments {
     /// Comma-separated workloads to run
     #[arg(long, value_name = "WORKLOAD", value_delimiter = ',', default_value = "one,shared,many,handoffs")]
     only: Vec<Workload>,
+    /// Number of Lockstep nodes, and of etcd members
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=7))]
+    nodes: u8,
     /// Duration of each measurement, after a 1 s warm-up
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     seconds: u32,
@@ -158,7 +161,13 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let go_pairs = needs_go.then(|| program::build_go("pairs")).transpose();
     let go_pairs =
         go_pairs.context("cannot measure the Go libraries (skip them with --without etcd-go,go)")?;
-    let bench = Bench { programs, go_pairs, data, etcd_election_ms: arguments.etcd_election_ms };
+    let bench = Bench {
+        programs,
+        go_pairs,
+        data,
+        nodes: arguments.nodes.into(),
+        etcd_election_ms: arguments.etcd_election_ms,
+    };
 
     let measured = Duration::from_secs(arguments.seconds.into());
     let overhead = load::WARM_UP + SETUP_ESTIMATE;
@@ -175,6 +184,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let report = Report {
         machine: machine(&bench.data),
         systems: systems.iter().map(info).collect(),
+        nodes: arguments.nodes,
         seconds: arguments.seconds,
         etcd_election_ms: arguments.etcd_election_ms,
         workloads: bench.run_workloads(&loads, &systems, measured),
@@ -229,6 +239,7 @@ struct Bench {
     /// Built only if a measurement needs it.
     go_pairs: Option<PathBuf>,
     data: PathBuf,
+    nodes: usize,
     etcd_election_ms: u64,
 }
 
@@ -248,21 +259,31 @@ impl Bench {
             let mut update = |done: u64, elapsed: Duration| progress.update(done, elapsed);
             let outcome = self.run(system, async |program, data| match system {
                 System::Etcd => {
-                    let etcd = Etcd::start(program, data, self.etcd_election_ms).await?;
+                    let etcd = Etcd::start(program, data, self.nodes, self.etcd_election_ms).await?;
                     drive(&etcd, workload, measured, &mut update).await
                 }
                 System::Redis => {
                     drive(&Redis::start(program, data).await?, workload, measured, &mut update).await
                 }
                 System::Lockstep | System::Direct => {
-                    drive(&Lockstep::start(system, program, data)?, workload, measured, &mut update).await
+                    drive(
+                        &Lockstep::start(system, program, data, self.nodes)?,
+                        workload,
+                        measured,
+                        &mut update,
+                    )
+                    .await
                 }
-                System::Grpc => drive(&Grpc::start(program, data)?, workload, measured, &mut update).await,
+                System::Grpc => {
+                    drive(&Grpc::start(program, data, self.nodes)?, workload, measured, &mut update).await
+                }
                 System::EtcdGo => {
-                    let etcd = Etcd::start(program, data, self.etcd_election_ms).await?;
+                    let etcd = Etcd::start(program, data, self.nodes, self.etcd_election_ms).await?;
                     go::drive(go_pairs(), &etcd, workload, measured)
                 }
-                System::Go => go::drive(go_pairs(), &Grpc::start(program, data)?, workload, measured),
+                System::Go => {
+                    go::drive(go_pairs(), &Grpc::start(program, data, self.nodes)?, workload, measured)
+                }
             });
             progress.end(&outcome);
             let row = rows.entry(workload).or_insert_with(|| Row::new(workload, systems.iter().copied()));
@@ -276,13 +297,17 @@ impl Bench {
         for (number, &(fault, system)) in (1..).zip(schedule) {
             let outcome = self.run(system, async |program, data| match system {
                 System::Etcd => {
-                    failover::measure(&Etcd::start(program, data, self.etcd_election_ms).await?, fault).await
+                    failover::measure(
+                        &Etcd::start(program, data, self.nodes, self.etcd_election_ms).await?,
+                        fault,
+                    )
+                    .await
                 }
                 System::Redis | System::EtcdGo | System::Go => unreachable!("failover is not scheduled"),
                 System::Lockstep | System::Direct => {
-                    failover::measure(&Lockstep::start(system, program, data)?, fault).await
+                    failover::measure(&Lockstep::start(system, program, data, self.nodes)?, fault).await
                 }
-                System::Grpc => failover::measure(&Grpc::start(program, data)?, fault).await,
+                System::Grpc => failover::measure(&Grpc::start(program, data, self.nodes)?, fault).await,
             });
             let message = match &outcome {
                 Ok(gap) => format!("{} ms", gap.as_millis()),

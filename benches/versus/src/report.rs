@@ -33,6 +33,8 @@ pub(crate) struct Report {
     /// Duration of each measurement.
     pub(crate) seconds: u32,
     pub(crate) etcd_election_ms: u64,
+    /// Of Lockstep, and of etcd.
+    pub(crate) nodes: u8,
     pub(crate) workloads: Vec<Row>,
     pub(crate) failovers: Vec<FailoverRow>,
 }
@@ -379,6 +381,7 @@ impl Report {
         for info in &self.systems {
             note(f, &format!("{} {}: {}.", info.system.title(), info.version, info.usage))?;
         }
+        note(f, &format!("Lockstep and etcd have {} nodes each.", self.nodes))?;
         note(f, &format!("etcd's election timeout: {} ms.", self.etcd_election_ms))?;
         let Machine { kernel, cpus, sched_autogroup_enabled, .. } = &self.machine;
         note(f, &format!("Linux {kernel}, with {cpus} CPUs and one disk shared by clients and servers."))?;
@@ -476,6 +479,7 @@ mod tests {
             systems: systems.map(info).into(),
             seconds: 2,
             etcd_election_ms: 1_000,
+            nodes: 5,
             workloads: vec![row],
             failovers: Vec::new(),
         }

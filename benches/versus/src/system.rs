@@ -65,7 +65,7 @@ impl System {
     pub(crate) fn usage(self) -> &'static str {
         match self {
             System::Etcd => {
-                "five members, and one lease per client. Uncontended locks use the \
+                "one lease per client. Uncontended locks use the \
                  `concurrency` package's recipe, and contended locks the lock service. Clients connect to \
                  the leader. The failover client is connected to every member, and repeats a request on \
                  the next one after an error or a tenth of the election timeout, so its gap reflects the \
@@ -77,7 +77,7 @@ impl System {
                  node or its disk loses the locks"
             }
             System::Lockstep => {
-                "five nodes with eight cells, one shard, 16 MiB WAL segments and default timeouts. All locks \
+                "nodes with eight cells, one shard, 16 MiB WAL segments and default timeouts. All locks \
                  are in one cell, so one leader serves them, as in etcd. Each client has a session and \
                  default settings. The connections go to the members in turn, starting with a follower"
             }

@@ -11,9 +11,11 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use super::{DELAY, Options, Outcome, TTL, WINDOW};
-use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd, MEMBERS};
+use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd};
 use crate::system::{System, directory};
 
+/// As many as the load generator starts for Lockstep.
+const MEMBERS: usize = 5;
 /// The time allowed for the clients to start, and to exit.
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -82,6 +84,7 @@ impl<'b> Bench<'b> {
         let mut etcd = tokio::runtime::Runtime::new()?.block_on(Etcd::start_with(
             self.etcd,
             directory,
+            MEMBERS,
             ELECTION_MS_DEFAULT,
             Some(directory),
         ))?;

@@ -1,4 +1,4 @@
-//! etcd: five members, one lease per client, and the lock recipe of etcd's `concurrency` package.
+//! etcd: one lease per client, and the lock recipe of etcd's `concurrency` package.
 //!
 //! An uncontended acquire is one transaction. Contended acquires use the server-side lock service. Clients
 //! connect to the leader, because forwarding through a follower is expensive, especially for keep-alives.
@@ -28,7 +28,6 @@ use crate::go;
 use crate::load::{self, KeepAliveTimer};
 use crate::workload::{TTL, Work, Workload};
 
-pub(crate) const MEMBERS: usize = 5;
 /// TTL of the placeholder lease that opens a keep-alive stream. It must outlast any measurement.
 const CONNECTION_TTL_SECONDS: i64 = 86_400;
 const STREAM_ENDED: &str = "keep-alive stream closed";
@@ -52,8 +51,13 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    pub(crate) async fn start(program: &Path, parent_dir: &Path, election_ms: u64) -> anyhow::Result<Etcd> {
-        Etcd::start_with(program, parent_dir, election_ms, None).await
+    pub(crate) async fn start(
+        program: &Path,
+        parent_dir: &Path,
+        count: usize,
+        election_ms: u64,
+    ) -> anyhow::Result<Etcd> {
+        Etcd::start_with(program, parent_dir, count, election_ms, None).await
     }
 
     /// With `certs`, a directory that has `ca.crt`, `member.crt` and `member.key`, the members require mutual
@@ -62,15 +66,16 @@ impl Etcd {
     pub(crate) async fn start_with(
         program: &Path,
         parent_dir: &Path,
+        count: usize,
         election_ms: u64,
         certs: Option<&Path>,
     ) -> anyhow::Result<Etcd> {
         let directory = directory(parent_dir, System::Etcd)?;
-        let new_urls = |scheme| Vec::from_iter((0..MEMBERS).map(|_| format!("{scheme}://{}", free_port())));
+        let new_urls = |scheme| Vec::from_iter((0..count).map(|_| format!("{scheme}://{}", free_port())));
         let urls = new_urls("http");
         let tls_urls = if certs.is_some() { new_urls("https") } else { Vec::new() };
         let peers = new_urls("http");
-        let names = Vec::from_iter((1..=MEMBERS).map(|number| format!("member-{number}")));
+        let names = Vec::from_iter((1..=count).map(|number| format!("member-{number}")));
         let cluster: Vec<String> =
             names.iter().zip(&peers).map(|(name, peer)| format!("{name}={peer}")).collect();
         let cluster = cluster.join(",");
@@ -99,7 +104,7 @@ impl Etcd {
             command.arg(format!("--heartbeat-interval={heartbeat_ms}"));
             Process::spawn(command)
         };
-        let mut members: Vec<Process> = (0..MEMBERS).map(start).collect();
+        let mut members: Vec<Process> = (0..count).map(start).collect();
         let leader = wait_until_ready(System::Etcd, &mut members, async || leader_of(&urls).await).await?;
         Ok(Etcd { members, urls, tls_urls, leader, heartbeat_ms, _directory: directory })
     }

@@ -1,4 +1,4 @@
-//! Lockstep over gRPC: the same five nodes behind one `lockstep proxy`, used through generated stubs.
+//! Lockstep over gRPC: the same nodes behind one `lockstep proxy`, used through generated stubs.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -36,8 +36,8 @@ pub(crate) struct Grpc {
 }
 
 impl Grpc {
-    pub(crate) fn start(program: &Path, parent_dir: &Path) -> anyhow::Result<Grpc> {
-        let nodes = Lockstep::start(super::System::Grpc, program, parent_dir)?;
+    pub(crate) fn start(program: &Path, parent_dir: &Path, nodes: usize) -> anyhow::Result<Grpc> {
+        let nodes = Lockstep::start(super::System::Grpc, program, parent_dir, nodes)?;
         let (proxy, address) = nodes.cluster.start_proxy(&[]).context("starting the proxy")?;
         Ok(Grpc { proxy, address, nodes })
     }

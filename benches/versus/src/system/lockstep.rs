@@ -1,4 +1,4 @@
-//! Lockstep: five `lockstep serve` processes, used through the public client API.
+//! Lockstep: `lockstep serve` processes, used through the public client API.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +17,6 @@ use crate::failover::Replicated;
 use crate::load::{self, Client as _, Connection as _, Servers as _};
 use crate::workload::{KEEP_ALIVE_INTERVAL, NAMESPACE, TTL, Work, Workload};
 
-const NODES: usize = 5;
 /// The default of `cluster.cells`.
 const CELLS: u16 = 8;
 /// The nodes share one machine.
@@ -41,9 +40,14 @@ pub(crate) struct Lockstep {
 
 impl Lockstep {
     /// Starts the nodes and waits until every cell has a leader.
-    pub(crate) fn start(system: System, program: &Path, parent_dir: &Path) -> anyhow::Result<Lockstep> {
+    pub(crate) fn start(
+        system: System,
+        program: &Path,
+        parent_dir: &Path,
+        nodes: usize,
+    ) -> anyhow::Result<Lockstep> {
         lockstep_local::use_program(program.to_owned());
-        let addresses: Vec<_> = (0..NODES).map(|_| (free_port(), free_port())).collect();
+        let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
         let directory = directory(parent_dir, System::Lockstep)?;
         let mut cluster =
             Cluster::format_at(directory, &addresses, layout(CELLS, SHARDS), SEGMENT_MIB, CONFIG);
@@ -64,7 +68,8 @@ impl load::Servers for Lockstep {
     }
 
     async fn connect(&self) -> anyhow::Result<Connection> {
-        let member = self.cluster.endpoints()[self.next_member.fetch_add(1, Ordering::Relaxed) % NODES];
+        let members = self.cluster.endpoints();
+        let member = members[self.next_member.fetch_add(1, Ordering::Relaxed) % members.len()];
         let mut config = Config::new([member.to_string()]);
         config.prefer_leader = self.prefer_leader;
         Ok(Connection(Api::connect(config).await?))
