@@ -11,6 +11,8 @@ const LEFT: f64 = 58.0;
 const RIGHT: f64 = 26.0;
 const TOP: f64 = 48.0;
 const BOTTOM: f64 = HEIGHT - 32.0;
+/// A generous average for the labels' font.
+const CHARACTER_WIDTH: f64 = 7.0;
 const GRAY: &str = "#767f8b";
 const COLORS: [&str; 4] = ["#2f81f7", "#d97706", "#a371f7", "#1f9d6b"];
 
@@ -118,9 +120,17 @@ impl Plot<'_> {
         for value in (0..=8).map(|at| f64::from(at) * step).filter(|value| *value <= chart.x_max) {
             *svg += &text(self.x(value), BOTTOM + 18.0, "middle", &self.format_x(value));
         }
+        let mut free_from = 0.0;
         for (value, label) in chart.markers.iter().filter(|(value, _)| *value <= chart.x_max) {
-            *svg += &dashed(format!("M{:.1} {TOP}V{BOTTOM}", self.x(*value)));
-            *svg += &text(self.x(*value), TOP - 8.0, "middle", label);
+            let x = self.x(*value);
+            let half_width = (label.len() + 1) as f64 * CHARACTER_WIDTH / 2.0;
+            // A label that would touch the previous one goes a line higher.
+            let is_raised = x - half_width < free_from;
+            if !is_raised {
+                free_from = x + half_width;
+            }
+            *svg += &dashed(format!("M{x:.1} {TOP}V{BOTTOM}"));
+            *svg += &text(x, TOP - if is_raised { 17.0 } else { 5.0 }, "middle", label);
         }
         if let Some(y) = chart.slo.map(|slo| self.y(slo)) {
             *svg += &dashed(format!("M{LEFT} {y:.1}H{right}"));
@@ -218,6 +228,14 @@ mod tests {
         let path = svg.rsplit(" d='").next().expect("a path");
         assert_eq!((path.matches('M').count(), path.matches('L').count()), (3, 1), "{path}");
         assert!(svg.contains("&lt;t&gt;") && svg.contains('\u{221e}'), "{svg}");
+    }
+
+    #[test]
+    fn close_markers_have_their_labels_on_different_lines() {
+        let markers = vec![(15.0, "leave"), (20.0, "restart all"), (70.0, "killed")];
+        let svg = document(FIGURE_WIDTH, &[Chart { x_max: 82.0, markers, ..Chart::default() }]);
+        let y_of = |label| svg.split_once(label).unwrap().0.rsplit_once(" y=").unwrap().1;
+        assert!(y_of("leave") != y_of("restart all") && y_of("leave") == y_of("killed"), "{svg}");
     }
 
     #[test]
