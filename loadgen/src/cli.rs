@@ -15,9 +15,9 @@ use self::arguments::{Arguments, Profile};
 use self::publish::{Protocol, Setting};
 use crate::cluster::caps::{self, Caps};
 use crate::cluster::metrics::Totals;
+use crate::cluster::proxy::Proxies;
 use crate::cluster::{credentials, handshakes, local, proxy, query};
 use crate::console::progress;
-use crate::engine::options::FleetOptions;
 use crate::host::environment::{CpuTimes, Environment};
 use crate::host::limits::require_io_uring;
 use crate::profile::{
@@ -68,11 +68,19 @@ fn run(mut arguments: Arguments, name: &str) -> anyhow::Result<Verdict> {
 /// Runs a profile, starting a local cluster if no endpoints were given.
 fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<Report> {
     let Arguments { profile, reporting, local, proxy, .. } = arguments;
-    setting.warnings.extend(profile.fleet().and_then(FleetOptions::fit_to_open_files));
-    if let Some(endpoints) = &proxy.proxy {
-        setting.protocol = Protocol::Grpc;
-        if endpoints.is_empty() {
-            setting.warnings.extend(profile.fleet().and_then(FleetOptions::fit_to_local_proxy));
+    // `capacity` measures the nodes directly, and the proxies with a sample of the fleet.
+    let is_all_proxied = proxy.proxy.is_some() && !matches!(profile, Profile::Capacity(_));
+    if is_all_proxied {
+        setting.protocol = if proxy.http { Protocol::Http } else { Protocol::Grpc };
+    }
+    if let Some(fleet) = profile.fleet() {
+        if setting.protocol == Protocol::Http {
+            fleet.sessions_per_connection = 1;
+        } else {
+            setting.warnings.extend(fleet.fit_to_open_files());
+        }
+        if setting.protocol == Protocol::Grpc && fleet.endpoints.is_empty() {
+            setting.warnings.extend(fleet.fit_to_local_proxy());
         }
     }
     if let Profile::Soak(options) = &profile
@@ -109,7 +117,10 @@ fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<R
     } else {
         setting.warnings.extend(query::policy_warning(&endpoints).inspect(|warning| progress(warning)));
     }
-    let _proxy = proxy::configure(proxy, cluster.as_ref())?;
+    let (proxies, _local_proxy) = proxy::configure(proxy, cluster.as_ref())?;
+    if let Some(proxies) = proxies.filter(|_| is_all_proxied) {
+        proxy::select(proxies);
+    }
     // `contend` uses a single cell, and `scorecard` chooses its own layouts.
     let needs_spread = !matches!(profile, Profile::Contend(_) | Profile::Scorecard(_));
     if let Some(fleet) = profile.fleet() {
@@ -120,7 +131,7 @@ fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<R
     }
     setting.io_backends = query::io_backends(&endpoints);
 
-    let result = dispatch(profile, cluster.as_mut());
+    let result = dispatch(profile, cluster.as_mut(), proxies);
     // Ctrl-C also stops the nodes of a local cluster.
     let Some(mut cluster) = cluster.filter(|_| !is_interrupted()) else { return result };
     let running = local::ensure_running(&mut cluster);
@@ -133,10 +144,14 @@ fn measure(arguments: &mut Arguments, setting: &mut Setting) -> anyhow::Result<R
     Ok(report)
 }
 
-fn dispatch(profile: &mut Profile, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
+fn dispatch(
+    profile: &mut Profile,
+    cluster: Option<&mut Cluster>,
+    proxies: Option<&'static Proxies>,
+) -> anyhow::Result<Report> {
     const LOCAL: &str = "a profile without --endpoints has a local cluster";
     match profile {
-        Profile::Capacity(options) => capacity::run(options, cluster),
+        Profile::Capacity(options) => capacity::run(options, cluster, proxies),
         Profile::Deploy(options) => deploy::run(options),
         Profile::Pairs(options) => pairs::run(options),
         Profile::Peak(options) | Profile::Day(options) => peak::run(options),

@@ -1,8 +1,8 @@
-//! Drivers connect workloads to the network and the clock: [`native`] over the node protocol, and [`grpc`]
+//! Drivers connect workloads to the network and the clock: [`native`] over the node protocol, and [`proxy`]
 //! through a proxy.
 
-pub(crate) mod grpc;
 pub(crate) mod native;
+pub(crate) mod proxy;
 mod socket;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

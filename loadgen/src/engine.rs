@@ -25,7 +25,6 @@ use crate::clock;
 use crate::cluster::{caps, handshakes};
 use crate::console::status;
 use crate::driver::SLEEP_MS_MAX;
-use crate::host::limits;
 use crate::measure::{
     Monitor, Operation, Phase, PhaseReport, ScheduledPhase, Tally, grouped, interval_ms, rate,
 };
@@ -92,7 +91,7 @@ impl Run {
 
     fn spawn(fleet: Arc<Fleet>) -> anyhow::Result<Run> {
         let cores = fleet.options.cores;
-        limits::prepare(cores.into(), fleet.connections() as u64)?;
+        fleet.prepare_host()?;
         let is_idle = fleet.idle_clients() == fleet.clients();
         let counted = if is_idle { Operation::Heartbeat } else { Operation::Release };
         let monitor = Arc::new(Monitor::new(counted, fleet.cells));

@@ -10,7 +10,7 @@
 //! | `profile` | Chooses the clients and phases of a subcommand, and checks its results |
 //! | `engine` | Opens the sessions, runs the phases and collects the measurements |
 //! | `report` | The report, and its text, HTML and log forms |
-//! | `driver` | Connects a workload to the network, natively or over gRPC |
+//! | `driver` | Connects a workload to the network, directly or through a proxy |
 //! | `workload` | What the clients of one connection do, without I/O |
 //! | `cluster` | Starts, reaches and observes the cluster under test |
 //! | `host` | The generator's own machine |

@@ -34,7 +34,7 @@ pub(crate) struct Report {
     pub(crate) operations: BTreeMap<Operation, Throughput>,
     /// Pairs per second by cell, or heartbeats per second for idle clients. Reveals uneven load.
     pub(crate) cells: Vec<f64>,
-    /// Each frame renews many sessions, or one over gRPC.
+    /// Each frame renews many sessions, or one through a proxy.
     pub(crate) keep_alive_frames_per_second: f64,
     /// The phases that offered a write rate.
     pub(crate) phases: Vec<PhaseReport>,

@@ -13,19 +13,28 @@ pub(crate) mod pairs;
 pub(crate) mod rollout;
 pub(crate) mod soak;
 
-use lockstep_client_core::{AcquireOptions, CallId, ClientCore, Event, SessionKey, Time};
+use lockstep_client_core::{AcquireOptions, CallId, ClientCore, Event, Query, SessionKey, Time};
 use lockstep_wire::Nonce;
 use lockstep_wire::request::Mode;
 
 use crate::measure::NameIndex;
 
-/// The calls of [`ClientCore`] that also exist over gRPC, for exclusive locks.
+/// The calls of [`ClientCore`] that also exist through a proxy, for exclusive locks.
 pub(crate) trait Sessions {
+    /// Whether a queued acquire causes [`Event::Queued`]. A proxy reports one only after a long poll.
+    const REPORTS_QUEUING: bool = true;
+
     fn open_session(&mut self, ttl_ms: u32, nonce: Nonce, now: Time) -> (SessionKey, CallId);
     fn acquire(&mut self, session: SessionKey, options: AcquireOptions, now: Time) -> CallId;
     fn release(&mut self, acquire: CallId, now: Time) -> CallId;
-    fn close_session(&mut self, session: SessionKey, now: Time);
+    fn close_session(&mut self, session: SessionKey, now: Time) -> CallId;
+    fn read(&mut self, name: String, now: Time) -> CallId;
     fn safe_until(&self, acquire: CallId) -> Option<Time>;
+
+    /// Counts the attempts that were refused with a request to retry. Those of a proxy show only as latency.
+    fn refusals(&self) -> u64 {
+        0
+    }
 
     /// The endpoint of the node that the client is connected to, or `None` for a proxy.
     fn node(&self) -> Option<&str> {
@@ -46,8 +55,16 @@ impl Sessions for ClientCore {
         ClientCore::release(self, acquire, now)
     }
 
-    fn close_session(&mut self, session: SessionKey, now: Time) {
-        ClientCore::close_session(self, session, now);
+    fn close_session(&mut self, session: SessionKey, now: Time) -> CallId {
+        ClientCore::close_session(self, session, now)
+    }
+
+    fn read(&mut self, name: String, now: Time) -> CallId {
+        self.query(Query::Lock { name }, now)
+    }
+
+    fn refusals(&self) -> u64 {
+        ClientCore::refusals(self)
     }
 
     fn safe_until(&self, acquire: CallId) -> Option<Time> {

@@ -320,6 +320,37 @@ fn deploy_takes_every_lock_over_and_agrees_with_the_nodes_metrics() {
 }
 
 #[test]
+fn http_clients_have_their_own_connections() {
+    let run = |arguments: &str| {
+        let run = Loadgen::run(format!("{arguments} --proxy --tls --cells 2 --disk .")).expect_code(0);
+        assert_eq!(run.report["protocol"], "http");
+        run
+    };
+    let deploy = run("deploy --clients 100 --locks 150 --rate 100 --surge 200 --seconds 10 --ttl-ms 3000");
+    assert_eq!(deploy.number("/operations/takeover/count"), 150.0);
+    // Each new process has two, and so may a writer that was idle until then.
+    assert!((200.0..=216.0).contains(&deploy.number("/handshakes/dials")));
+    let storm = run("storm --http --clients 100 --seconds 6 --ttl-ms 3000 --window-ms 300");
+    assert_eq!(["/operations/return/count", "/handshakes/dials"].map(|it| storm.number(it)), [100.0; 2]);
+    let pairs = run("pairs --http --seconds 1 --clients 16 --contended 0.5 --names 2");
+    assert!(pairs.number("/operations/release/count") > 0.0);
+}
+
+#[test]
+fn capacity_sizes_the_proxies() {
+    let run = Loadgen::run(
+        "capacity --proxy --tls --sessions 200 --locks 200 --deploy 20s --writers 64 --writes 100 \
+         --time-scale 0.01 --ttl-ms 6000 --seconds 10 --cells 2 --p99 10s --max-writes 2000 --disk .",
+    );
+    assert_eq!(run.report["flaws"], json!([]));
+    assert_eq!(run.number("/results/target_per_second"), 130.0);
+    let cost = |name: &str| run.number(&format!("/results/proxies/costs/{name}"));
+    assert!(cost("keep_alive_us") > 0.0 && cost("write_us") > 0.0 && cost("client_kib") > 30.0);
+    assert!(cost("new_client_us") > 2.0 * cost("write_us"));
+    assert!(run.number("/results/proxies/proxies") >= 2.0);
+}
+
+#[test]
 fn capacity_is_not_confirmed_without_a_snapshot() {
     let run = Loadgen::run(format!(
         "{SMALL_CAPACITY_RUN} --seconds 10 --cells 2 --p99 10s --max-writes 2000 --disk . --html page.html"

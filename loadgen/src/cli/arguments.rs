@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use clap::builder::ArgPredicate::IsPresent;
 use clap::{Parser, Subcommand};
 
 use super::publish::ReportOptions;
@@ -45,7 +46,14 @@ pub(super) enum Profile {
     )]
     Capacity(capacity::Options),
     /// A rolling deploy behind proxies: 200,000 sessions hand their locks to new ones, at 33,000 writes/s.
+    ///
+    /// With --proxy, each process has its own connections to a real proxy. The defaults are then 1,000
+    /// sessions, 8 writers per cell, `--rate 500` and `--surge 650`.
     #[command(
+        mut_arg("clients", |arg| arg.default_value_if("proxy", IsPresent, "1000")),
+        mut_arg("writers", |arg| arg.default_value_if("proxy", IsPresent, "8")),
+        mut_arg("rate", |arg| arg.default_value_if("proxy", IsPresent, "500")),
+        mut_arg("surge", |arg| arg.default_value_if("proxy", IsPresent, "650")),
         mut_arg("locks", |arg| arg.help("Number of locks that those sessions hold [default: one each]")),
         mut_arg("seconds", |arg| arg.default_value("60")),
     )]
@@ -167,13 +175,16 @@ impl Arguments {
     /// Checks the combinations of arguments that the parser cannot.
     pub(super) fn validate(&mut self) -> anyhow::Result<()> {
         let Arguments { profile, reporting, local, proxy, .. } = self;
+        let is_always_http = matches!(profile, Profile::Capacity(_) | Profile::Deploy(_));
+        proxy.http |= is_always_http;
         ensure!(
             proxy.proxy.is_none()
+                || is_always_http
                 || matches!(
                     profile,
                     Profile::Pairs(_) | Profile::Heartbeats(_) | Profile::Storm(_) | Profile::Failover(_)
                 ),
-            "only `pairs`, `heartbeats`, `storm` and `failover` support --proxy"
+            "only `capacity`, `deploy`, `pairs`, `heartbeats`, `storm` and `failover` support --proxy"
         );
         if let Profile::Capacity(options) = &*profile {
             ensure!(
@@ -219,6 +230,7 @@ impl Arguments {
             local.cgroup.is_none() || local.cpu_percent.is_some() || matches!(profile, Profile::Scale(_)),
             "--cgroup needs --cpu-percent"
         );
+        proxy.validate(profile.fleet().is_none_or(|fleet| fleet.endpoints.is_empty()))?;
         local.validate()
     }
 }

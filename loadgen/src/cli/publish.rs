@@ -58,6 +58,7 @@ pub(super) enum Protocol {
     #[default]
     Native,
     Grpc,
+    Http,
 }
 
 impl Setting {
@@ -67,9 +68,12 @@ impl Setting {
             lines
                 .push(format!("server I/O backend: {}", Vec::from_iter(self.io_backends.clone()).join(", ")));
         }
-        if self.protocol == Protocol::Grpc {
-            lines.push("protocol: gRPC, through `lockstep proxy`".to_owned());
-        }
+        let api = match self.protocol {
+            Protocol::Native => None,
+            Protocol::Grpc => Some("gRPC"),
+            Protocol::Http => Some("JSON over HTTP/2"),
+        };
+        lines.extend(api.map(|api| format!("protocol: {api}, through `lockstep proxy`")));
         lines.extend(self.environment.as_ref().map(Environment::to_string));
         lines
     }

@@ -1,14 +1,14 @@
-//! Reads the nodes' Prometheus metrics.
+//! Reads the nodes' and the proxies' Prometheus metrics.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lockstep_tls::ClientTls;
-use lockstep_tls::rustls::StreamOwned;
+use lockstep_tls::rustls::{ClientConfig, ClientConnection, StreamOwned};
 use serde::Serialize;
 
 use super::credentials;
@@ -16,6 +16,9 @@ use crate::measure::{format_us, grouped, rounded};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
+/// Metrics that identify the kind of server.
+const NODE_METRIC: &str = "lockstep_shard_cpu_seconds";
+const PROXY_METRIC: &str = "lockstep_proxy_connections";
 
 /// One node's samples, by name and label text.
 #[derive(Clone, Debug)]
@@ -26,8 +29,10 @@ impl Metrics {
     pub(crate) fn scrape(endpoints: &[String]) -> anyhow::Result<Vec<Metrics>> {
         let scrape = |endpoint: &String| {
             // The HTTP port of a TLS cluster can be plaintext. The request carries no secrets.
-            let secure = credentials::credentials().tls.map(|tls| fetch(endpoint, Some(&tls)));
-            let plain = || fetch(endpoint, None);
+            let secure = credentials::credentials()
+                .tls
+                .map(|tls| fetch(endpoint, Some(tls.connect(endpoint)?), NODE_METRIC));
+            let plain = || fetch(endpoint, None, NODE_METRIC);
             secure
                 .map_or_else(plain, |secure| secure.or_else(|error| plain().or(Err(error))))
                 .with_context(|| format!("failed to read metrics from {endpoint}"))
@@ -37,6 +42,18 @@ impl Metrics {
                 Vec::from_iter(endpoints.iter().map(|endpoint| scope.spawn(move || scrape(endpoint))));
             scrapes.into_iter().map(|scrape| scrape.join().expect("a scrape does not panic")).collect()
         })
+    }
+
+    /// Scrapes a proxy, whose certificate the nodes' TLS settings would reject.
+    pub(crate) fn scrape_proxy(endpoint: &str, config: Option<&ClientConfig>) -> anyhow::Result<Metrics> {
+        let scrape = || {
+            let Some((config, tls)) = config.zip(credentials::credentials().tls) else {
+                return fetch(endpoint, None, PROXY_METRIC);
+            };
+            let name = tls.server_name(endpoint)?;
+            fetch(endpoint, Some(ClientConnection::new(Arc::new(config.clone()), name)?), PROXY_METRIC)
+        };
+        scrape().with_context(|| format!("failed to read metrics from the proxy {endpoint}"))
     }
 
     fn parse(text: &str) -> Metrics {
@@ -92,22 +109,23 @@ fn label<'l>(labels: &'l str, key: &str) -> Option<&'l str> {
     labels.split(',').find_map(|pair| pair.strip_prefix(key)?.strip_prefix("=\"")?.split('"').next())
 }
 
-fn fetch(endpoint: &str, tls: Option<&ClientTls>) -> anyhow::Result<Metrics> {
+fn fetch(endpoint: &str, tls: Option<ClientConnection>, required: &str) -> anyhow::Result<Metrics> {
     let address = endpoint.to_socket_addrs()?.next().context("host name resolved to no address")?;
     let stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    match tls {
-        Some(tls) => get(StreamOwned::new(tls.connect(endpoint)?, stream), address),
-        None => get(stream, address),
-    }
+    let text = match tls {
+        Some(tls) => get(StreamOwned::new(tls, stream), address)?,
+        None => get(stream, address)?,
+    };
+    ensure!(text.contains(required), "the response lacks the metric {required}");
+    Ok(Metrics::parse(&text))
 }
 
-fn get(mut stream: impl Read + Write, address: SocketAddr) -> anyhow::Result<Metrics> {
+fn get(mut stream: impl Read + Write, address: SocketAddr) -> anyhow::Result<String> {
     stream.write_all(format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
     let mut text = String::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut text)?;
-    ensure!(text.contains("lockstep_shard_cpu_seconds"), "the response has no shard metrics");
-    Ok(Metrics::parse(&text))
+    Ok(text)
 }
 
 /// What the nodes have counted since they started, as a cross-check of the generator's results.

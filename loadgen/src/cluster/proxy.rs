@@ -5,27 +5,55 @@ pub(crate) mod usage;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use lockstep_client::TlsOptions;
 use lockstep_local::cluster::Cluster;
 use lockstep_local::process::Process;
 use lockstep_tls::PemFile;
 use lockstep_tls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
 
-use super::{caps, credentials, local, query};
+use super::{caps, credentials, query};
 
-/// Selects the gRPC proxy instead of the native protocol.
+/// The memory budget of a local proxy for HTTP clients. Their connections reach the open file limit first.
+const HTTP_MEMORY_MIB: u32 = 4_096;
+
+/// Selects a proxy instead of the native protocol.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
-#[command(next_help_heading = "gRPC proxy (pairs, heartbeats, storm and failover)")]
+#[command(next_help_heading = "Proxy (capacity, deploy, pairs, heartbeats, storm and failover)")]
 pub(crate) struct Options {
     /// Send the load through these proxies. Without a value, one is started for the local cluster
     #[arg(long, global = true, num_args = 0.., require_equals = true, value_delimiter = ',')]
     #[arg(value_name = "HOST:PORT", value_parser = query::endpoint)]
     pub(crate) proxy: Option<Vec<String>>,
+    /// Call the proxy as the Go, Java and Node.js libraries do, instead of with gRPC: JSON over HTTP, with
+    /// each client's own connections. `capacity` and `deploy` always do
+    #[arg(long, global = true, requires = "proxy")]
+    pub(crate) http: bool,
     /// Worker threads of the local proxy [default: 1]
     #[arg(long, global = true, requires = "proxy", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) proxy_threads: Option<u16>,
+}
+
+impl Options {
+    /// Checks that the proxies belong to the same kind of cluster as the nodes.
+    pub(crate) fn validate(&self, is_cluster_local: bool) -> anyhow::Result<()> {
+        let Some(endpoints) = &self.proxy else { return Ok(()) };
+        ensure!(
+            endpoints.is_empty() == is_cluster_local && (is_cluster_local || self.proxy_threads.is_none()),
+            "use --proxy=HOST:PORT together with --endpoints, or a plain --proxy and --proxy-threads for the \
+             local cluster"
+        );
+        Ok(())
+    }
+}
+
+/// How the clients call a proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Grpc,
+    Http,
 }
 
 /// The proxies under test.
@@ -34,44 +62,43 @@ pub(crate) struct Proxies {
     /// Connections are assigned to these round-robin.
     pub(crate) endpoints: Vec<String>,
     pub(crate) tls: Option<ClientConfig>,
-    local: Option<LocalProxy>,
+    pub(crate) protocol: Protocol,
+    pub(crate) is_local: bool,
 }
 
-#[derive(Debug)]
-struct LocalProxy {
-    pid: u32,
-    /// The HTTP endpoints of its cluster.
-    nodes: Vec<String>,
-}
+static SELECTED: OnceLock<&Proxies> = OnceLock::new();
 
-static PROXIES: OnceLock<Proxies> = OnceLock::new();
-
-/// Returns the proxies, or `None` for the native protocol.
+/// Returns the proxies that every fleet uses, or `None` for the native protocol.
 pub(crate) fn selected() -> Option<&'static Proxies> {
-    PROXIES.get()
+    SELECTED.get().copied()
 }
 
-/// Selects the proxies, if any, for the rest of the process. Returns the one that was started for `cluster`.
-/// Fails if the options do not match the kind of cluster, a TLS file is invalid, or the proxy does not start.
-pub(crate) fn configure(options: &Options, cluster: Option<&Cluster>) -> anyhow::Result<Option<Process>> {
-    let Some(endpoints) = &options.proxy else { return Ok(None) };
+/// Makes every later fleet use `proxies`.
+pub(crate) fn select(proxies: &'static Proxies) {
+    SELECTED.get_or_init(|| proxies);
+}
+
+/// Returns the proxies, if any, and the process of the one that was started for `cluster`. Fails if a TLS
+/// file is invalid, or the proxy does not start.
+pub(crate) fn configure(
+    options: &Options,
+    cluster: Option<&Cluster>,
+) -> anyhow::Result<(Option<&'static Proxies>, Option<Process>)> {
+    let Some(endpoints) = &options.proxy else { return Ok((None, None)) };
     let tls = credentials::credentials().tls.map(|tls| tls_config(tls.options())).transpose()?;
-    let (endpoints, local, process) = match (cluster, endpoints.is_empty()) {
-        (Some(cluster), true) => {
-            let threads = Vec::from_iter(options.proxy_threads.map(|count| format!("--threads={count}")));
-            let (process, address) = cluster.start_proxy(&threads).context("failed to start the proxy")?;
+    let (endpoints, process) = match cluster {
+        Some(cluster) => {
+            let mut flags = Vec::from_iter(options.proxy_threads.map(|count| format!("--threads={count}")));
+            flags.extend(options.http.then(|| format!("--memory-mib={HTTP_MEMORY_MIB}")));
+            let (process, address) = cluster.start_proxy(&flags).context("failed to start the proxy")?;
             caps::attach_proxy(process.id())?;
-            let local = LocalProxy { pid: process.id(), nodes: local::http_endpoints(cluster) };
-            (vec![address.to_string()], Some(local), Some(process))
+            (vec![address.to_string()], Some(process))
         }
-        (None, false) if options.proxy_threads.is_none() => (endpoints.clone(), None, None),
-        _ => anyhow::bail!(
-            "use --proxy=HOST:PORT together with --endpoints, or a plain --proxy and --proxy-threads for the \
-             local cluster"
-        ),
+        None => (endpoints.clone(), None),
     };
-    PROXIES.get_or_init(|| Proxies { endpoints, tls, local });
-    Ok(process)
+    let protocol = if options.http { Protocol::Http } else { Protocol::Grpc };
+    let proxies = Proxies { endpoints, tls, protocol, is_local: process.is_some() };
+    Ok((Some(Box::leak(Box::new(proxies))), process))
 }
 
 #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than aws-lc")]
@@ -81,7 +108,7 @@ pub(crate) fn tls_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
         .expect("ring supports TLS 1.3")
 }
 
-/// Builds an ordinary gRPC client's settings. The native client's accept only the certificates of nodes.
+/// Builds an ordinary client's settings. The native client's accept only the certificates of nodes.
 fn tls_config(options: &TlsOptions) -> anyhow::Result<ClientConfig> {
     let read = |path: &PathBuf| PemFile::read(path)?.chain();
     let mut roots = RootCertStore::empty();

@@ -8,8 +8,9 @@ use anyhow::Context;
 use lockstep_wire::{CellId, namespace_in_cell};
 
 use super::options::FleetOptions;
-use crate::cluster::proxy;
-use crate::driver::{grpc, native};
+use crate::cluster::proxy::{self, Protocol, Proxies};
+use crate::driver;
+use crate::host::limits;
 use crate::measure::{GrantChecker, Monitor, Recorder, Tally};
 use crate::workload::Storm;
 use crate::workload::connection::Connection;
@@ -18,6 +19,8 @@ use crate::workload::load::Load;
 
 /// The generator's namespaces start with this.
 pub(crate) const NAMESPACE: &str = "load";
+/// Each has two connections, and old and new ones overlap in a rollout or a storm.
+const SOCKETS_PER_HTTP_CLIENT: u64 = 3;
 
 /// The clients of a run that has yet to start.
 #[derive(Debug)]
@@ -26,6 +29,7 @@ pub(crate) struct Fleet {
     /// The number of cells to load, starting with the first.
     pub(crate) cells: u16,
     storm: Option<Storm>,
+    proxies: Option<&'static Proxies>,
     pub(super) groups: Vec<(Load, Arc<Group>)>,
     cluster_cells: u16,
     run_id: u64,
@@ -41,6 +45,7 @@ impl Fleet {
             options: options.clone(),
             cells,
             storm: None,
+            proxies: proxy::selected(),
             groups: Vec::new(),
             cluster_cells: cells,
             run_id,
@@ -50,6 +55,11 @@ impl Fleet {
     /// Puts the clients that are added later in the first cell.
     pub(crate) fn in_one_cell(self) -> Fleet {
         Fleet { cells: 1, ..self }
+    }
+
+    /// Connects all clients through `proxies`.
+    pub(crate) fn through(self, proxies: &'static Proxies) -> Fleet {
+        Fleet { proxies: Some(proxies), ..self }
     }
 
     /// Subjects the clients that are added later to a storm.
@@ -90,6 +100,17 @@ impl Fleet {
         self.groups.iter().map(|(_, group)| group.placements.len()).sum()
     }
 
+    /// Raises the open file limit as far as the clients need, and checks that the executors can start.
+    pub(super) fn prepare_host(&self) -> anyhow::Result<()> {
+        let sockets = match self.proxies {
+            Some(Proxies { protocol: Protocol::Http, .. }) => {
+                u64::from(self.clients()) * SOCKETS_PER_HTTP_CLIENT
+            }
+            _ => self.connections() as u64,
+        };
+        limits::prepare(self.options.cores.into(), sockets)
+    }
+
     /// Returns the number of clients that only keep their sessions alive.
     pub(super) fn idle_clients(&self) -> u32 {
         let idle = self.groups.iter().filter(|(load, _)| matches!(load, Load::Idle { .. }));
@@ -111,10 +132,15 @@ impl Fleet {
             let recorder = Recorder { cell: *cell, tally: Rc::clone(&tally), monitor: Arc::clone(&monitor) };
             (load, Connection::new(number, Arc::clone(group), clients.clone(), recorder))
         });
-        match proxy::selected() {
-            Some(proxies) => grpc::run(proxies, connections.collect()),
+        match self.proxies {
+            Some(proxies) => driver::proxy::run(proxies, connections.collect()),
             None => {
-                native::run(&self.options.endpoints, self.options.prefer_leader, connections.collect()).await
+                driver::native::run(
+                    &self.options.endpoints,
+                    self.options.prefer_leader,
+                    connections.collect(),
+                )
+                .await
             }
         }
         tally.replace(Tally::new())

@@ -35,7 +35,8 @@ pub(crate) fn prepare(executors: u64, connections: u64) -> anyhow::Result<()> {
         if limit.maximum.is_some_and(|maximum| maximum < required) {
             bail!(
                 "{connections} connections need {required} open files, but the limit is {}; raise it \
-                 (`ulimit -Hn {required}`) or increase --sessions-per-connection",
+                 (`ulimit -Hn {required}`) or use fewer, with a lower --clients or, without HTTP, \
+                 a higher --sessions-per-connection",
                 limit.maximum.unwrap_or(u64::MAX)
             );
         }

@@ -2,6 +2,8 @@
 //! recommended rate. One population stays alive throughout. See `docs/ops/capacity.md`.
 
 mod hardware;
+mod proxy_costs;
+mod proxy_plan;
 mod results;
 mod scenario;
 mod search;
@@ -14,6 +16,7 @@ use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 use lockstep_wire::CellId;
 
+use self::proxy_plan::Demand;
 use self::results::Results;
 use self::scenario::{Pass, Scenario};
 use self::search::Search;
@@ -23,6 +26,7 @@ use super::storm::handshake_rate::HandshakeRate;
 use super::usage::{Sample, Usage};
 use crate::clock;
 use crate::cluster::credentials::credentials;
+use crate::cluster::proxy::Proxies;
 use crate::cluster::{caps, local, query};
 use crate::console::{progress, status};
 use crate::engine::Run;
@@ -69,6 +73,14 @@ pub(crate) struct Options {
     /// The most shards per node to suggest, before adding groups [default: as many as were measured]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) max_shards: Option<u32>,
+    /// The time in which a deploy replaces all sessions. Its writes are added to --writes.
+    #[arg(long, default_value = "5m", requires = "proxy", value_parser = humantime::parse_duration)]
+    #[arg(value_name = "DURATION")]
+    pub(crate) deploy: Duration,
+    /// The cores of each proxy to suggest.
+    #[arg(long, default_value_t = 2, requires = "proxy", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub(crate) proxy_cores: u32,
     /// Multiply all durations by this factor (0.01 to 10).
     #[arg(long, default_value_t = 1.0, value_name = "FACTOR")]
     pub(crate) time_scale: f64,
@@ -93,11 +105,23 @@ impl Options {
             "--p99 must be between 1us and 10s, got {:?}",
             self.p99
         );
+        ensure!(self.deploy.as_secs() >= 1, "--deploy must be at least 1s, got {:?}", self.deploy);
         ensure!(
             self.saturate || self.population.fleet.endpoints.is_empty(),
             "`capacity` overloads the cluster; if no other client depends on it, pass --saturate"
         );
         Ok(())
+    }
+
+    fn demand(&self) -> Demand {
+        Demand {
+            clients: self.population.fleet.clients,
+            locks: self.population.locks(),
+            writes_per_second: self.writes,
+            ttl_ms: self.population.fleet.ttl_ms,
+            deploy_seconds: self.deploy.as_secs_f64(),
+            cores_per_proxy: self.proxy_cores,
+        }
     }
 
     fn scaled(&self, ms: u32) -> u64 {
@@ -107,7 +131,11 @@ impl Options {
 
 /// Runs the profile to completion. Only a local `cluster` is also measured with one node down.
 /// Fails if the state cannot be loaded. Later errors are recorded in the report, with the results so far.
-pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::Result<Report> {
+pub(crate) fn run(
+    options: &Options,
+    cluster: Option<&mut Cluster>,
+    proxies: Option<&'static Proxies>,
+) -> anyhow::Result<Report> {
     let slo_us = u64::try_from(options.p99.as_micros())?;
     let population = &options.population;
     let topology = query::topology(&population.fleet.endpoints)?;
@@ -116,10 +144,12 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
     if cluster.is_none() && options.metrics.is_empty() {
         progress("warning: without --metrics, no snapshot can be observed, so no rate can be confirmed");
     }
+    let proxy_run = proxies.map(|proxies| proxy_costs::measure(options, proxies)).transpose()?;
+    let target = if proxies.is_some() { options.demand().peak_writes_per_second() } else { options.writes };
     let handshake_rate = HandshakeRate::measure(&population.fleet, options.time_scale)?;
     let connections =
         Connections::new(handshake_rate, credentials().tls.is_some(), population.fleet.ttl_ms, &topology);
-    let results = Results::new(options.writes, slo_us, population, &topology, connections);
+    let results = Results::new(target, slo_us, population, &topology, connections);
     let pacing = Pacing { backlog_timeout_ms: 1_000.max(2 * slo_us / 1_000), ..Pacing::default() };
     let fleet = population.populate(
         Fleet::new(&population.fleet)?,
@@ -140,6 +170,10 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
     report.cells.clear();
     report.timeline = Timeline { started_at: report.timeline.started_at, ..Timeline::default() };
     bench.results.conclude(report.sessions_lost, options.max_shards);
+    if let Some((costs, sample)) = proxy_run {
+        report.add_required_run("proxy sample".to_owned(), sample);
+        bench.results.plan_proxies(costs, options.demand());
+    }
     bench.results.add_to(&mut report);
     Ok(report)
 }

@@ -1,7 +1,8 @@
 //! The `deploy` profile: a rolling deploy of a fleet that holds locks, beside steady writes.
 //!
 //! In the middle of the run, new sessions replace all old ones and take their locks over. The shared
-//! connections model a fleet behind proxies, and stay open. `storm` measures clients that connect directly.
+//! connections model a fleet behind proxies, and stay open. With `--proxy`, each process connects to a
+//! real one. `storm` measures clients that connect directly.
 
 use std::ops::Range;
 
@@ -11,6 +12,7 @@ use serde_json::json;
 
 use super::population;
 use super::stability::Baseline;
+use crate::cluster::proxy;
 use crate::engine;
 use crate::engine::fleet::Fleet;
 use crate::measure::{LATENCY_US_MAX, Latency, Operation, Phase, format_count, format_us, grouped};
@@ -101,7 +103,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Report> {
         "The rollout's rate includes its opens, acquires and closes. Acquire latencies are the writers'."
             .to_owned(),
     );
-    report.notes.push("The shared connections model a fleet behind proxies, and stay open.".to_owned());
+    let connections = match proxy::selected() {
+        Some(_) => {
+            "Each new process connected to a proxy. The old one exited 100 ms after its first acquire."
+        }
+        None => "The shared connections model a fleet behind proxies, and stay open.",
+    };
+    report.notes.push(connections.to_owned());
 
     let on_time: u64 = ROLLOUT_WRITES.iter().map(|write| successes(&report, *write, bounds[RECOVERY])).sum();
     if let Some(phase) = report.phases.get_mut(ROLLOUT) {

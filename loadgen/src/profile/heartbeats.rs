@@ -5,6 +5,7 @@
 use lockstep_local::cleanup::is_interrupted;
 use serde_json::json;
 
+use crate::cluster::proxy;
 use crate::cluster::proxy::usage::Sample;
 use crate::engine::Run;
 use crate::engine::fleet::Fleet;
@@ -20,9 +21,11 @@ pub(crate) fn run(options: &FleetOptions) -> anyhow::Result<Report> {
     let fleet = Fleet::new(options)?.with_clients(Load::Idle { locks: 0 });
     let run = Run::start(fleet, &[Phase::unpaced(aligned_duration_s(options))])?;
     run.sleep_until(run.monitor.started_at());
-    let before = Sample::now();
+    // An external address may be that of a load balancer.
+    let sample = || proxy::selected().filter(|proxies| proxies.is_local).map(Sample::take);
+    let before = sample();
     run.watch();
-    let usage = before.zip(Sample::now()).map(|(before, after)| anyhow::Ok(after?.since(&before?)));
+    let usage = before.zip(sample()).map(|(before, after)| anyhow::Ok(after?.since(&before?)));
     let mut report = run.finish()?;
     let proxy = usage.transpose().unwrap_or_else(|error| {
         // Ctrl-C also stops the proxy.

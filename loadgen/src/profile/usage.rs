@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use lockstep_local::process::cpu_time;
+use lockstep_wire::Status;
 use serde::Serialize;
 
 use crate::cluster::caps::Throttling;
@@ -61,6 +62,7 @@ pub(super) struct NodeUsage {
     /// Completed by the cell with the fewest.
     pub(super) snapshots: u32,
     pub(super) snapshot_mib_per_second: f64,
+    pub(super) quota_refusals: u32,
 }
 
 /// CPU time per write in microseconds, including the keep-alives of the same period.
@@ -112,6 +114,9 @@ impl Sample {
                 snapshot_mib_per_second: increase.sum("lockstep_snapshot_written_bytes_total", &[])
                     / MIB
                     / seconds,
+                quota_refusals: rounded(
+                    increase.sum("lockstep_requests_total", &[("status", Status::QuotaExceeded.name())]),
+                ),
             }
         });
         let [host_cpu, host_steal] = self.host.since(before.host);

@@ -211,7 +211,9 @@ impl Connection {
 
     /// Closes all sessions. Their clients open new ones, unless the connection is closing.
     pub(super) fn close_sessions(&mut self, core: &mut impl Sessions, now: Time) {
-        self.forget_sessions().into_iter().for_each(|session| core.close_session(session, now));
+        for session in self.forget_sessions() {
+            core.close_session(session, now);
+        }
     }
 
     pub(super) fn close(&mut self, core: &mut impl Sessions, now: Time) {

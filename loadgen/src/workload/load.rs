@@ -41,10 +41,8 @@ impl Load {
     /// Creates a connection's workload for the client core.
     pub(crate) fn over_core(&self, connection: Connection, now: Time) -> Box<dyn Workload> {
         match self {
-            Load::Pairs(_) | Load::Idle { .. } => self.over_sessions(connection, now),
             Load::Leases => Box::new(LeasePairs::new(connection)),
-            Load::Paced(pacing) => Box::new(Paced::new(connection, *pacing)),
-            Load::Rollout(rollout) => Box::new(RollingClients::new(connection, *rollout, now)),
+            _ => self.over_sessions(connection, now),
         }
     }
 
@@ -60,7 +58,9 @@ impl Load {
         match self {
             Load::Pairs(mix) => Box::new(Pairs::new(connection, mix.clone())),
             Load::Idle { locks } => Box::new(IdleClients::new(connection, *locks, now)),
-            Load::Leases | Load::Paced(_) | Load::Rollout(_) => panic!("{self:?} needs the client core"),
+            Load::Paced(pacing) => Box::new(Paced::new(connection, *pacing)),
+            Load::Rollout(rollout) => Box::new(RollingClients::new(connection, *rollout, now)),
+            Load::Leases => panic!("leases need the client core"),
         }
     }
 }

@@ -5,11 +5,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use lockstep_client_core::{CallId, ClientCore, Event, Outcome, Query, SessionKey, Time};
+use lockstep_client_core::{CallId, Event, Outcome, SessionKey, Time};
 use lockstep_local::cleanup::is_interrupted;
 
 use super::connection::{Connection, SessionChange};
-use super::{Workload, exclusive, failure};
+use super::{Sessions, Workload, exclusive, failure};
 use crate::measure::{ClientIndex, Lease, NameIndex, Operation, ScheduledPhase};
 
 /// Acquire timeout. The locks are uncontended.
@@ -128,7 +128,7 @@ impl Paced {
     }
 
     /// Handles the event at [`Paced::next_due`].
-    fn advance(&mut self, core: &mut ClientCore, now: Time) {
+    fn advance(&mut self, core: &mut impl Sessions, now: Time) {
         let Some((arrival, phase)) = self.next.take().zip(self.phase.clone()) else {
             let phase = self.connection.group.phase(self.phases_started).expect("a phase is due");
             self.next = Some(self.next_arrival(phase.from, &phase));
@@ -152,15 +152,15 @@ impl Paced {
         }
     }
 
-    fn read(&mut self, request: Request, core: &mut ClientCore, now: Time) {
+    fn read(&mut self, request: Request, core: &mut impl Sessions, now: Time) {
         let clients = self.connection.clients.clone();
         let client = clients.start + self.connection.rng.below_u32(clients.end - clients.start);
         let name = self.connection.lock_name(client);
-        self.reads.insert(core.query(Query::Lock { name }, now), request);
+        self.reads.insert(core.read(name, now), request);
     }
 
     /// Opens missing sessions, and assigns the oldest backlog entries to free clients.
-    fn dispatch(&mut self, core: &mut ClientCore, now: Time) {
+    fn dispatch(&mut self, core: &mut impl Sessions, now: Time) {
         while let Some(request) = self.moved_reads.pop() {
             self.read(request, core, now);
         }
@@ -184,7 +184,7 @@ impl Paced {
         }
     }
 
-    fn record_refusals(&mut self, core: &ClientCore, now: Time) {
+    fn record_refusals(&mut self, core: &impl Sessions, now: Time) {
         let recorded = std::mem::replace(&mut self.refusals, core.refusals());
         let Some(phase) = &self.phase else { return };
         for _ in recorded..self.refusals {
@@ -223,7 +223,7 @@ impl Paced {
         }
     }
 
-    fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut ClientCore, now: Time) {
+    fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut impl Sessions, now: Time) {
         if let Some(Write { client, session, request }) = self.writes.remove(&call) {
             self.record(&request, outcome, now);
             let Outcome::Granted(grant) = outcome else { return self.free.push(session) };
@@ -238,8 +238,8 @@ impl Paced {
     }
 }
 
-impl Workload for Paced {
-    fn on_moved(&mut self, core: &mut ClientCore, now: Time) {
+impl<C: Sessions> Workload<C> for Paced {
+    fn on_moved(&mut self, core: &mut C, now: Time) {
         self.connection.close_sessions(core, now);
         self.free.clear();
         self.refusals = 0;
@@ -254,7 +254,7 @@ impl Workload for Paced {
         self.moved_reads.extend(self.reads.drain().map(|(_, request)| request));
     }
 
-    fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
+    fn on_event(&mut self, event: Event, core: &mut C, now: Time) {
         if self.connection.is_closing {
             return;
         }
@@ -273,7 +273,7 @@ impl Workload for Paced {
         self.dispatch(core, now);
     }
 
-    fn on_tick(&mut self, core: &mut ClientCore, now: Time) {
+    fn on_tick(&mut self, core: &mut C, now: Time) {
         self.record_refusals(core, now);
         for _ in 0..ARRIVALS_PER_TICK_MAX {
             if self.next_due().is_none_or(|due| due > now) {
@@ -293,7 +293,7 @@ impl Workload for Paced {
             .filter(|_| !self.connection.is_closing)
     }
 
-    fn close(&mut self, core: &mut ClientCore, now: Time) {
+    fn close(&mut self, core: &mut C, now: Time) {
         self.connection.close(core, now);
         if !is_interrupted() {
             self.backlog.iter().for_each(|request| self.on_failure(request, "UNSENT", "", now));

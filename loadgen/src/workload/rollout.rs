@@ -2,23 +2,25 @@
 //!
 //! Each client is replaced once, on a fixed schedule. Its new process opens a session and queues for the
 //! client's first lock. The old process then closes its session, which hands that lock over and frees any
-//! others. The connection stays open, as a proxy's would.
+//! others. A native connection stays open, as a proxy's would. Over HTTP, each process has its own.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
-use lockstep_client_core::{CallId, ClientCore, Condition, Event, LossReason, Outcome, SessionKey, Time};
+use lockstep_client_core::{CallId, Condition, Event, LossReason, Outcome, SessionKey, Time};
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_wire::FencingToken;
 use lockstep_wire::reply::EndReason;
 
 use super::connection::{Connection, STARTING_MAX, SessionChange};
-use super::{Workload, exclusive};
+use super::{Sessions, Workload, exclusive};
 use crate::measure::{ClientIndex, Lease, NameIndex, Operation};
 
 /// Acquire timeout. Longer than the old session can survive if its close fails.
 const WAIT_MS: u32 = 90_000;
 /// A connection's clients are replaced in batches, this far apart. The connections take turns.
 const BATCH_MS: u64 = 50;
+/// Through a proxy, an old process exits this long after its successor has requested its lock.
+const EXIT_DELAY_MS: u64 = 100;
 
 /// The parameters of a rollout.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +65,8 @@ pub(super) struct RollingClients {
     acquires: HashMap<CallId, u32>,
     /// The send time of each pending close.
     closes: HashMap<CallId, Time>,
+    /// When each client's old process exits, in order, if no event says that its successor is queued.
+    exits: VecDeque<(Time, u32)>,
 }
 
 impl RollingClients {
@@ -76,6 +80,7 @@ impl RollingClients {
             replacements: HashMap::new(),
             acquires: HashMap::new(),
             closes: HashMap::new(),
+            exits: VecDeque::new(),
         }
     }
 
@@ -93,11 +98,13 @@ impl RollingClients {
         }
         let even_ms = self.rollout.duration_ms * u64::from(self.next - clients.start) / clients.len() as u64;
         let batch_ms = even_ms - even_ms % BATCH_MS;
-        let turn_ms = BATCH_MS * u64::from(clients.start) / u64::from(group.clients);
+        // A process with its own connections has nobody to share a batch with.
+        let round_ms = if clients.len() == 1 { self.rollout.duration_ms } else { BATCH_MS };
+        let turn_ms = round_ms * u64::from(clients.start) / u64::from(group.clients);
         Some(recorder.monitor.started_at().plus_ms(self.rollout.after_ms + batch_ms + turn_ms))
     }
 
-    fn replace_next(&mut self, due: Time, core: &ClientCore, now: Time) {
+    fn replace_next(&mut self, due: Time, core: &impl Sessions, now: Time) {
         let old = self.processes.remove(&self.next).expect("only a running client is due");
         // The checker must know that these holds are still valid, to detect an early grant to the new
         // process.
@@ -111,14 +118,14 @@ impl RollingClients {
     }
 
     /// Closes the session of a client's old process, if it has one.
-    fn exit_old(&mut self, client: u32, core: &mut ClientCore, now: Time) {
+    fn exit_old(&mut self, client: u32, core: &mut impl Sessions, now: Time) {
         let Some(old) = self.replacements.get_mut(&client).and_then(|it| it.old.take()) else { return };
         self.forget_holds(&old);
         self.connection.recorder.on_sessions_dropped(1);
         self.closes.insert(core.close_session(old.session, now), now);
     }
 
-    fn exit_all_old(&mut self, core: &mut ClientCore, now: Time) {
+    fn exit_all_old(&mut self, core: &mut impl Sessions, now: Time) {
         for client in Vec::from_iter(self.replacements.keys().copied()) {
             self.exit_old(client, core, now);
         }
@@ -131,11 +138,14 @@ impl RollingClients {
     }
 
     /// Acquires the client's next lock, or marks the client as ready if it has them all.
-    fn advance(&mut self, client: u32, core: &mut ClientCore, now: Time) {
+    fn advance<C: Sessions>(&mut self, client: u32, core: &mut C, now: Time) {
         let Process { session, holds } = &self.processes[&client];
         if let Some(lock) = self.locks_of(client).nth(holds.len()) {
             let name = self.connection.lock_name(format_args!("held-{}", lock.0));
             self.acquires.insert(core.acquire(*session, exclusive(name, WAIT_MS), now), client);
+            if !C::REPORTS_QUEUING && self.replacements.contains_key(&client) {
+                self.exits.push_back((now.plus_ms(EXIT_DELAY_MS), client));
+            }
             return;
         }
         self.connection.on_ready(*session);
@@ -148,7 +158,7 @@ impl RollingClients {
         }
     }
 
-    fn on_opened(&mut self, client: u32, session: SessionKey, core: &mut ClientCore, now: Time) {
+    fn on_opened(&mut self, client: u32, session: SessionKey, core: &mut impl Sessions, now: Time) {
         if let Some(replacement) = self.replacements.get(&client) {
             self.connection.recorder.on_scheduled_success(Operation::Open, replacement.due, now);
         }
@@ -161,7 +171,7 @@ impl RollingClients {
         client: u32,
         acquire: CallId,
         fence: FencingToken,
-        core: &ClientCore,
+        core: &impl Sessions,
         now: Time,
     ) {
         let mut locks = self.locks_of(client);
@@ -175,7 +185,7 @@ impl RollingClients {
         self.connection.recorder.on_lock_held(self.rollout.locks);
     }
 
-    fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut ClientCore, now: Time) {
+    fn on_finished(&mut self, call: CallId, outcome: &Outcome, core: &mut impl Sessions, now: Time) {
         if let Some(client) = self.acquires.remove(&call) {
             if let Outcome::Granted(grant) = outcome {
                 self.on_granted(client, call, grant.fence, core, now);
@@ -202,8 +212,8 @@ impl RollingClients {
     }
 }
 
-impl Workload for RollingClients {
-    fn on_event(&mut self, event: Event, core: &mut ClientCore, now: Time) {
+impl<C: Sessions> Workload<C> for RollingClients {
+    fn on_event(&mut self, event: Event, core: &mut C, now: Time) {
         if self.connection.is_closing {
             return;
         }
@@ -233,18 +243,23 @@ impl Workload for RollingClients {
         }
     }
 
-    fn on_tick(&mut self, core: &mut ClientCore, now: Time) {
+    fn on_tick(&mut self, core: &mut C, now: Time) {
         while let Some(due) = self.next_due().filter(|due| *due <= now) {
             self.replace_next(due, core, now);
+        }
+        while let Some(&(_, client)) = self.exits.front().filter(|(at, _)| *at <= now) {
+            self.exits.pop_front();
+            self.exit_old(client, core, now);
         }
         self.connection.open_sessions(core, now);
     }
 
     fn deadline(&self) -> Option<Time> {
-        self.connection.deadline().into_iter().chain(self.next_due()).min()
+        let next_exit = self.exits.front().map(|(at, _)| *at);
+        [self.connection.deadline(), self.next_due(), next_exit].into_iter().flatten().min()
     }
 
-    fn on_moved(&mut self, core: &mut ClientCore, now: Time) {
+    fn on_moved(&mut self, core: &mut C, now: Time) {
         self.exit_all_old(core, now);
         self.connection.close_sessions(core, now);
         self.processes.clear();
@@ -252,7 +267,7 @@ impl Workload for RollingClients {
         self.closes.clear();
     }
 
-    fn close(&mut self, core: &mut ClientCore, now: Time) {
+    fn close(&mut self, core: &mut C, now: Time) {
         self.exit_all_old(core, now);
         self.connection.close(core, now);
         let recorder = &self.connection.recorder;
@@ -267,6 +282,8 @@ impl Workload for RollingClients {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_client_core::ClientCore;
+
     use super::*;
     use crate::workload::connection::testing::{START, connection, core, expired, finish_opens, granted};
 
@@ -285,7 +302,7 @@ mod tests {
                 Takeover { clients: RollingClients::new(connection(1), rollout, START), core: core() };
             takeover.open(START);
             takeover.grant(5, START);
-            assert_eq!(takeover.clients.deadline(), Some(DUE));
+            assert_eq!(Workload::<ClientCore>::deadline(&takeover.clients), Some(DUE));
             takeover.open(DUE);
             // The core has seen no grant, so it knows no deadline.
             let Hold { name, lease, .. } = takeover.old().holds[0];
@@ -334,7 +351,7 @@ mod tests {
             takeover.clients.connection.recorder.tally.borrow().histogram(Operation::Takeover).max(),
             2_000
         );
-        assert_eq!(takeover.clients.deadline(), None);
+        assert_eq!(Workload::<ClientCore>::deadline(&takeover.clients), None);
     }
 
     #[test]

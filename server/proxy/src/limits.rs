@@ -41,6 +41,8 @@ impl Memory {
     pub const DEFAULT_MIB: u32 = 512;
     /// The smallest budget.
     pub const MIB_MIN: u32 = 32;
+    /// The most that an idle connection counts against the budget.
+    pub const CONNECTION_BYTES: usize = HTTP2_BYTES;
 
     /// Returns a budget of at least [`Memory::MIB_MIN`].
     pub const fn from_mib(mib: u32) -> Memory {

@@ -1,69 +1,73 @@
-//! Measures the resources of a local proxy, and the requests that it sends to the nodes.
+//! Measures the resources of the proxies, and the requests that they receive and send.
 
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use anyhow::Context;
-use lockstep_local::process::cpu_time;
 use serde::Serialize;
 
-use super::{LocalProxy, selected};
+use super::Proxies;
 use crate::cluster::metrics::Metrics;
 
-/// The counters of a local proxy and its cluster.
+/// The metrics of all proxies at one time. Each method returns their sum.
 #[derive(Debug)]
 pub(crate) struct Sample {
     at: Instant,
-    cpu: Duration,
-    memory_kib_max: u64,
-    /// The proxy is the nodes' only client, and each request is one frame.
-    requests: f64,
+    proxies: Vec<Metrics>,
 }
 
 impl Sample {
-    /// Returns `None` unless the load goes through a local proxy.
-    pub(crate) fn now() -> Option<anyhow::Result<Sample>> {
-        let LocalProxy { pid, nodes } = selected()?.local.as_ref()?;
-        let sample = || {
-            let status =
-                procfs::process::Process::new(pid.cast_signed()).and_then(|process| process.status());
-            let memory_kib_max = status.ok().and_then(|status| status.vmhwm).context("the proxy exited")?;
-            let at = Instant::now();
-            let cpu = cpu_time(*pid)?;
-            let requests =
-                Metrics::scrape(nodes)?.iter().map(|node| node.sum("lockstep_requests_total", &[])).sum();
-            Ok(Sample { at, cpu, memory_kib_max, requests })
-        };
-        Some(sample())
+    pub(crate) fn take(proxies: &Proxies) -> anyhow::Result<Sample> {
+        let scrape = |endpoint: &String| Metrics::scrape_proxy(endpoint, proxies.tls.as_ref());
+        let proxies = proxies.endpoints.iter().map(scrape).collect::<anyhow::Result<_>>()?;
+        Ok(Sample { at: Instant::now(), proxies })
+    }
+
+    fn sum(&self, name: &str, filter: &[(&str, &str)]) -> f64 {
+        self.proxies.iter().map(|proxy| proxy.sum(name, filter)).sum()
+    }
+
+    pub(crate) fn cpu_seconds(&self) -> f64 {
+        self.sum("process_cpu_seconds_total", &[])
+    }
+
+    pub(crate) fn resident_kib(&self) -> f64 {
+        self.sum("process_resident_memory_bytes", &[]) / 1_024.0
+    }
+
+    /// Counts the answered calls of a method of the proto file.
+    pub(crate) fn calls(&self, method: &str) -> f64 {
+        self.sum("lockstep_proxy_request_duration_seconds_count", &[("method", method)])
+    }
+
+    fn upstream_frames(&self) -> f64 {
+        self.sum("lockstep_proxy_request_frames_total", &[])
+            + self.sum("lockstep_proxy_keep_alive_frames_total", &[])
     }
 
     pub(crate) fn since(&self, earlier: &Sample) -> Usage {
         let seconds = (self.at - earlier.at).as_secs_f64();
         Usage {
-            cpus: (self.cpu - earlier.cpu).as_secs_f64() / seconds,
-            memory_mib_max: self.memory_kib_max.div_ceil(1_024),
-            upstream_frames_per_second: (self.requests - earlier.requests) / seconds,
+            cpus: (self.cpu_seconds() - earlier.cpu_seconds()) / seconds,
+            memory_mib: self.resident_kib() / 1_024.0,
+            upstream_frames_per_second: (self.upstream_frames() - earlier.upstream_frames()) / seconds,
         }
     }
 }
 
-/// A local proxy's usage during the measurement.
+/// The proxies' usage during the measurement.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Usage {
     /// Average number of busy CPUs.
-    pub(crate) cpus: f64,
-    /// Peak resident memory, including while the sessions opened.
-    pub(crate) memory_mib_max: u64,
-    /// Requests of any kind that the nodes answered.
-    pub(crate) upstream_frames_per_second: f64,
+    cpus: f64,
+    /// Resident memory at the end.
+    memory_mib: f64,
+    /// Requests and batches of keep-alives that were sent to the nodes.
+    upstream_frames_per_second: f64,
 }
 
 impl fmt::Display for Usage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Usage { cpus, memory_mib_max, upstream_frames_per_second: frames } = self;
-        write!(
-            f,
-            "proxy: {cpus:.2} CPUs, peak memory {memory_mib_max} MiB, {frames:.0} frames/s to the nodes"
-        )
+        let Usage { cpus, memory_mib, upstream_frames_per_second: frames } = self;
+        write!(f, "proxy: {cpus:.2} CPUs, {memory_mib:.0} MiB of memory, {frames:.0} frames/s to the nodes")
     }
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::HEADROOM;
 use super::sizing::{FULLNESS_MAX, Sizing};
-use crate::measure::{grouped, rounded_up};
+use crate::measure::{format_count, grouped, rounded_up};
 use crate::profile::usage::{MIB, NodeUsage};
 
 const MIB_PER_GIB: u32 = 1_024;
@@ -30,7 +30,7 @@ const SNAPSHOTS_PER_CELL_MAX: u32 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Basis {
-    /// The run confirmed the target on this layout, with a host for each node.
+    /// The run confirmed the target on this layout, with a host for each node, and one node down.
     Measured,
     /// Computed from the measurements and the server's limits.
     Extrapolated,
@@ -60,8 +60,8 @@ pub(super) struct Evidence<'e> {
     pub(super) nodes: &'e [NodeUsage],
     /// The members of the smallest group.
     pub(super) group_size: u32,
-    /// Whether the target was confirmed, with a host for each node.
-    pub(super) fits_on_separate_hosts: bool,
+    /// Whether the target was confirmed, with a host for each node, and one node down.
+    pub(super) fits_as_deployed: bool,
     /// Whether the rate is below the target, but the cluster may sustain more.
     pub(super) is_rate_understated: bool,
 }
@@ -94,9 +94,8 @@ pub(super) struct Hardware {
 impl Hardware {
     pub(super) fn new(sizing: &Sizing, evidence: &Evidence<'_>) -> Hardware {
         let group_size = evidence.group_size.max(GROUP_SIZE_MIN);
-        let is_measured = evidence.fits_on_separate_hosts
-            && sizing.is_measured_layout()
-            && group_size == evidence.group_size;
+        let is_measured =
+            evidence.fits_as_deployed && sizing.is_measured_layout() && group_size == evidence.group_size;
         let basis = if is_measured { Basis::Measured } else { Basis::Extrapolated };
 
         // No shard of the layout has a higher write rate than a measured one.
@@ -124,7 +123,8 @@ impl Hardware {
             is_upper_bound: evidence.is_rate_understated,
             cores: Quantity {
                 value: (node.shards + RESERVED_CORES).max(rounded_up(busy_cores / HEADROOM)),
-                basis,
+                // The measured machines may have had more cores, or fewer.
+                basis: Basis::Extrapolated,
                 derivation: format!(
                     "max(shards {} + {RESERVED_CORES}, busy cores {busy_cores:.1} / {HEADROOM})",
                     node.shards
@@ -135,7 +135,10 @@ impl Hardware {
             disk_writes_gb_per_day: Quantity {
                 value: rounded_up(disk_mib_per_second * MIB * SECONDS_PER_DAY / 1e9),
                 basis,
-                derivation: format!("{disk_mib_per_second:.1} MiB/s of WAL and snapshots, all day"),
+                derivation: format!(
+                    "{disk_mib_per_second:.1} MiB/s of WAL and snapshots, if it serves its full {} writes/s all day",
+                    format_count(sizing.rate())
+                ),
             },
             cell_memory_mib: node.quota_mib,
             state_mib: rounded_up(state_mib),

@@ -12,6 +12,8 @@ use serde::Serialize;
 
 use super::SAMPLES_MIN;
 use super::hardware::{Basis, Evidence, Hardware};
+use super::proxy_costs::Costs;
+use super::proxy_plan::{Demand, ProxyPlan};
 use super::scenario::{Contradiction, Pass, Scenario};
 use super::search::Limit;
 use super::sizing::{Measured, Sizing};
@@ -50,6 +52,11 @@ pub(super) struct Results {
     /// The caveats of `hardware`, or the reason for its absence.
     hardware_notes: Vec<&'static str>,
     connections: Connections,
+    /// Whether every session can have its own connection to the measured nodes.
+    direct_clients_fit: bool,
+    proxies: Option<ProxyPlan>,
+    /// The conditions of a production cluster that this run lacked.
+    not_tested: Vec<&'static str>,
     pub(super) scenarios: Vec<Scenario>,
     pub(super) confirmations: Vec<Pass>,
     notes: Vec<&'static str>,
@@ -117,8 +124,16 @@ impl Results {
             };
             Some(Sizing::new(measured, self.target_per_second, shards_max))
         });
+        self.direct_clients_fit = self.sessions <= self.connections.per_cluster;
         self.hardware = held.and_then(|pass| self.size_hardware(pass));
         self.hardware_notes = self.explain_hardware();
+        let gaps = [
+            (!self.had_node_down(), "a failed node"),
+            (self.nodes_share_a_host, "separate machines"),
+            (!self.connections.is_tls, "TLS"),
+            (!self.is_confirmed, "a snapshot under load"),
+        ];
+        self.not_tested = gaps.into_iter().filter_map(|(applies, gap)| applies.then_some(gap)).collect();
         let mut deciding = self.scenarios.iter().filter_map(Scenario::deciding_pass);
         let notes = [
             (
@@ -130,7 +145,6 @@ impl Results {
                 "The nodes shared a host, so these results do not predict dedicated machines, and stopping a \
                  node can make the others faster.",
             ),
-            (self.scenarios.iter().all(|it| !it.is_degraded), "No node was stopped during this run."),
             (
                 deciding.any(|pass| pass.phase.acquire.count < SAMPLES_MIN.into()),
                 "Some deciding passes had fewer than 10,000 samples; raise --time-scale.",
@@ -150,6 +164,17 @@ impl Results {
         self.notes = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect();
     }
 
+    fn had_node_down(&self) -> bool {
+        self.scenarios.iter().any(Scenario::has_node_down)
+    }
+
+    /// Adds the proxies to a concluded run.
+    pub(super) fn plan_proxies(&mut self, costs: Costs, demand: Demand) {
+        let node_rate = self.hardware.as_ref().and(self.extrapolated.as_ref()).map(Sizing::rate);
+        self.proxies = Some(ProxyPlan::new(costs, demand, node_rate));
+        self.not_tested.extend(["latency through a proxy", "a failed proxy", "a deploy of the whole fleet"]);
+    }
+
     /// Returns whether the rate is below the target, but the cluster may not be the cause.
     fn is_rate_understated(&self) -> bool {
         self.recommended_per_second < Some(self.target_per_second) && self.is_inconclusive()
@@ -160,7 +185,7 @@ impl Results {
         let evidence = Evidence {
             nodes: &confirmation.usage.nodes,
             group_size: self.group_size,
-            fits_on_separate_hosts: self.target_fits && !self.nodes_share_a_host,
+            fits_as_deployed: self.target_fits && !self.nodes_share_a_host && self.had_node_down(),
             is_rate_understated: self.is_rate_understated(),
         };
         Some(Hardware::new(sizing, &evidence))
@@ -185,13 +210,13 @@ impl Results {
         if !self.is_confirmed {
             notes.push("The confirmation saw no full snapshot, so the target may need more hardware.");
         }
-        if !self.scenarios.iter().any(Scenario::has_node_down) {
+        if !self.had_node_down() {
             notes.push("No node was down, so sustaining the target during a failure may need more hardware.");
         }
-        if self.sessions > self.connections.per_cluster {
+        if !self.direct_clients_fit {
             notes.push(
-                "The sessions exceed the limit on direct clients. If each has its own connection, \
-                 they also need proxies, which are not included.",
+                "The sessions exceed the measured limit on direct clients. If each has its own connection to a \
+                 node, they need more cores, a longer TTL or proxies.",
             );
         }
         notes.push(match hardware.machines.basis {
@@ -222,6 +247,46 @@ impl Results {
             (false, true) => "not shown to fit",
             (false, false) => "does not fit",
         }
+    }
+
+    fn direct_fit(&self) -> &'static str {
+        match (self.direct_clients_fit, self.connections.handshake_rate.is_lower_bound) {
+            (true, _) => "fit",
+            (false, true) => "not shown to fit",
+            (false, false) => "do not fit",
+        }
+    }
+
+    /// Starts the report with what the run showed about each way of connecting, and what it did not show.
+    fn add_verdict(&self, report: &mut Report) {
+        let [target, sessions, direct] =
+            [self.target_per_second, self.sessions, self.connections.per_cluster].map(grouped);
+        let slo = format_us(self.slo_p99_us);
+        let deploy = if self.proxies.is_some() { " during a deploy," } else { "" };
+        let rate = format!("({target} writes/s{deploy} at p99 {slo}, on the measured nodes)");
+        report.highlight(format!("Write rate: {}", self.fit()), rate);
+        let limit = format!("(Rust and Python: {sessions} sessions, and the measured nodes allow {direct})");
+        report.highlight(format!("Direct clients: {}", self.direct_fit()), limit);
+        match &self.proxies {
+            Some(plan) => report.highlight(
+                format!("Clients of proxies: need {} proxies", plan.proxies),
+                "(Go, Java and Node.js; extrapolated)",
+            ),
+            None => report.highlight(
+                "Clients of proxies: not tested".to_owned(),
+                "(Go, Java and Node.js; pass --proxy)",
+            ),
+        }
+        if !self.not_tested.is_empty() {
+            report.highlight("Not tested:".to_owned(), self.not_tested.join(", "));
+        }
+        report.check("target rate", self.target_fits, self.fit());
+        let proxies = if self.proxies.is_some() { "were sized" } else { "were not tested" };
+        report.check(
+            "connections",
+            self.direct_clients_fit || self.proxies.is_some(),
+            format!("direct clients: {}; proxies {proxies}", self.direct_fit()),
+        );
     }
 
     fn fmt_confirmations(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -256,24 +321,28 @@ impl Results {
         report.caps = self.weakest(false).and_then(|scenario| scenario.deciding_miss()?.usage.caps.clone());
         report.results = serde_json::json!(self);
         report.notes.push(self.to_string());
+        self.add_verdict(report);
         let label = if self.is_confirmed { "writes/s recommended" } else { "writes/s, unconfirmed" };
         match self.recommended_per_second {
             Some(rate) => report.highlight(grouped(rate), label),
             None => report.highlight("no rate".to_owned(), "was confirmed"),
         }
-        if let Some(range) = self.weakest(false).and_then(Scenario::range) {
-            report.highlight(range, "writes/s limit");
+        if let Some(scenario) = self.weakest(false)
+            && let Some(range) = scenario.range()
+        {
+            let caveat = if scenario.is_lower_bound { " (a lower bound)" } else { "" };
+            report.highlight(range, format!("writes/s limit{caveat}"));
         }
-        report.highlight(grouped(self.connections.per_cluster), "direct clients");
-        report.highlight(format_us(self.slo_p99_us), "p99 objective");
-        report.highlight(self.fit().to_owned(), "(target rate)");
         let mut purchase = "Hardware: no recommendation".to_owned();
         if let Some(hardware) = &self.hardware {
-            report.highlight(hardware.machine_count(), format!("machines ({})", hardware.machines.basis));
+            report.highlight(
+                hardware.machine_count(),
+                format!("machines for nodes ({})", hardware.machines.basis),
+            );
             purchase = hardware.to_string();
         }
-        report.conclusion = Some(format!("{purchase}\n{}", self.hardware_notes.join("\n")));
-        report.check("target rate", self.target_fits, self.fit());
+        let proxies = self.proxies.as_ref().map(|plan| format!("\n\n{plan}")).unwrap_or_default();
+        report.conclusion = Some(format!("{purchase}\n{}{proxies}", self.hardware_notes.join("\n")));
         report.inconclusive_override = Some(self.is_inconclusive());
         report.figure = Some(self.figure());
     }
@@ -285,7 +354,7 @@ impl Results {
         is_unfinished
             || self.recommended_per_second >= Some(self.target_per_second)
             || (scenario.is_lower_bound && misses.is_empty())
-            || misses.into_iter().chain(scenario.deciding_miss()).any(Pass::is_generator_bound)
+            || misses.into_iter().chain(scenario.deciding_miss()).any(Pass::is_inconclusive)
     }
 
     fn figure(&self) -> String {
@@ -316,11 +385,7 @@ impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [target, sessions, locks] = [self.target_per_second, self.sessions, self.locks].map(grouped);
         let slo = format_us(self.slo_p99_us);
-        let fit = self.fit();
-        writeln!(
-            f,
-            "Target: {target} writes/s at p99 {slo}, with {sessions} sessions and {locks} locks: {fit}"
-        )?;
+        writeln!(f, "Target: {target} writes/s at p99 {slo}, with {sessions} sessions and {locks} locks")?;
         if let Some(scenario) = self.weakest(false) {
             writeln!(f, "Limit ({}): {}", scenario.name, scenario.describe_limit())?;
         }

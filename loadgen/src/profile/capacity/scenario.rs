@@ -23,6 +23,8 @@ pub(super) struct Pass {
     lacks_writers: bool,
     /// Whether the generator or its host was short of CPU.
     lacks_generator_cpu: bool,
+    /// Whether a quota refused requests, or may have, if the nodes' metrics are unknown.
+    has_quota_refusals: bool,
     /// Whether any node was writing a snapshot at some point.
     overlaps_snapshot: bool,
     pub(super) usage: Usage,
@@ -39,7 +41,12 @@ impl Pass {
         let has_high_lag = phase.send_lag.p99_us > LAG_US_MAX.clamp(slo_us / 10, slo_us / 2);
         let overlaps_snapshot = usage.nodes.iter().any(|node| node.snapshot_mib_per_second > 0.0);
         let lacks_generator_cpu = usage.lacks_generator_cpu(slo_us);
+        let has_quota_refusals = match usage.nodes.is_empty() {
+            true => phase.refused > 0,
+            false => usage.nodes.iter().any(|node| node.quota_refusals > 0),
+        };
         let pass = Pass {
+            has_quota_refusals,
             phase,
             is_met: false,
             has_high_lag,
@@ -56,7 +63,7 @@ impl Pass {
     }
 
     pub(super) fn result(&self) -> &'static str {
-        match (self.is_met, self.phase.is_backlog_growing, self.is_generator_bound()) {
+        match (self.is_met, self.phase.is_backlog_growing, self.is_inconclusive()) {
             (true, ..) => "met",
             (false, true, _) => "backlog grew",
             (false, false, true) => "inconclusive",
@@ -64,9 +71,9 @@ impl Pass {
         }
     }
 
-    /// Returns whether the generator or its host may have caused a miss.
-    pub(super) fn is_generator_bound(&self) -> bool {
-        self.has_high_lag || self.lacks_writers || self.lacks_generator_cpu
+    /// Returns whether the generator, its host or a quota may have caused a miss.
+    pub(super) fn is_inconclusive(&self) -> bool {
+        self.has_high_lag || self.lacks_writers || self.lacks_generator_cpu || self.has_quota_refusals
     }
 
     /// Returns the result, and whether a snapshot was being written.
@@ -115,8 +122,13 @@ impl Scenario {
 
     pub(super) fn on_search_done(&mut self, limit: Limit, slo_us: u64) {
         self.limit = limit;
-        self.is_lower_bound = !limit.is_settled || self.deciding_miss().is_none_or(Pass::is_generator_bound);
+        self.is_lower_bound = !limit.is_settled || self.deciding_miss().is_none_or(Pass::is_inconclusive);
         self.limited_by = Some(match self.deciding_miss() {
+            Some(pass) if pass.has_quota_refusals => {
+                let cause = if pass.usage.nodes.is_empty() { "a quota or overload" } else { "a quota" };
+                let refused = grouped(pass.phase.refused);
+                format!("{cause} ({refused} refusals); check the test cluster's policy and `cell_memory_mib`")
+            }
             _ if !limit.is_settled => "unstable results; stop any other load on the hosts".to_owned(),
             Some(pass) if pass.lacks_writers && !pass.has_high_lag => "--writers".to_owned(),
             Some(pass) => pass.usage.bottleneck(slo_us, pass.has_high_lag),
@@ -258,7 +270,7 @@ mod tests {
         let is_high = |lag_us, slo_us| {
             let mut phase = ScheduledPhase::new(Phase::paced("all", 1, 1_000), Time(0), 0).summarize();
             phase.send_lag.p99_us = lag_us;
-            Pass::new(phase, Usage::default(), slo_us, 1).is_generator_bound()
+            Pass::new(phase, Usage::default(), slo_us, 1).is_inconclusive()
         };
         assert!(is_high(3_000, 5_000) && is_high(8_000, 50_000) && !is_high(8_000, 250_000));
     }
@@ -269,7 +281,7 @@ mod tests {
             let mut phase = ScheduledPhase::new(Phase::paced("hot", 1, 34_000), Time(0), 0).summarize();
             phase.release.p90_us = 25_000;
             phase.release.p99_us = 40_000;
-            Pass::new(phase, Usage::default(), slo_us, writers).is_generator_bound()
+            Pass::new(phase, Usage::default(), slo_us, writers).is_inconclusive()
         };
         assert!(lacks_writers(512, 50_000) && !lacks_writers(2_048, 50_000) && !lacks_writers(512, 5_000));
     }

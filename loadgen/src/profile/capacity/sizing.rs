@@ -86,6 +86,12 @@ impl Sizing {
         }
     }
 
+    /// Returns the writes per second that this layout sustains, with headroom.
+    pub(super) fn rate(&self) -> f64 {
+        let Measured { groups, shards, rate, .. } = self.measured;
+        f64::from(rate) * f64::from(self.groups * self.shards) / f64::from(groups * shards)
+    }
+
     pub(super) fn is_measured_layout(&self) -> bool {
         self.groups == self.measured.groups
             && self.shards == self.measured.shards

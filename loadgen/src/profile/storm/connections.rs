@@ -13,7 +13,7 @@ use crate::measure::{grouped, rounded};
 
 /// A client's deadline is at least two thirds of its TTL away. The rest is for detecting the fault and the
 /// election.
-const TTL_FRACTION: f64 = 0.5;
+pub(crate) const TTL_FRACTION: f64 = 0.5;
 /// Per second of TTL. A connection sends three keep-alives per TTL, which cost about 40 µs each, and may use
 /// half of the shard's core.
 const CONNECTIONS_PER_SHARD: u32 = 4_000;
@@ -21,8 +21,8 @@ const CONNECTIONS_PER_SHARD: u32 = 4_000;
 /// How many connections can return from a storm without losing a lock.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Connections {
-    handshake_rate: HandshakeRate,
-    is_tls: bool,
+    pub(crate) handshake_rate: HandshakeRate,
+    pub(crate) is_tls: bool,
     ttl_ms: u32,
     /// The members of the smallest group that share the clients of a failed one. A lone node readmits its
     /// own.

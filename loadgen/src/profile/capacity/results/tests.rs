@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::measure::{Phase, ScheduledPhase};
 use crate::profile::capacity::search::Search;
-use crate::profile::usage::{NodeUsage, Usage};
+use crate::profile::usage::{MIB, NodeUsage, Usage};
 
 const SLO_US: u64 = 5_000;
 const LIMIT_PER_SECOND: u32 = 64_000;
@@ -36,9 +36,10 @@ fn pass(rate: u32, is_met: bool, usage: Usage) -> Pass {
     Pass::new(phase, usage, SLO_US, 512)
 }
 
-/// Simulates a run on five machines, with the usage `searching` until the confirmation.
+/// Simulates a run on five machines of which one is down, with the usage `searching` until the confirmation.
 fn run(target_per_second: u32, searching: &Usage) -> Results {
-    let topology = Topology { cells: 8, groups: 1, group_size_min: 5, shards_min: 1, members: [].into() };
+    let members = [("n5:7400".to_owned(), false)].into();
+    let topology = Topology { cells: 8, groups: 1, group_size_min: 5, shards_min: 1, members };
     let scenarios = [false, true].map(|is_hot| {
         let mut scenario = Scenario::new(is_hot, false, &topology);
         let mut search = Search::new(8_000, 1_000_000);
@@ -137,7 +138,7 @@ fn cells_are_added_to_stay_within_the_count_limits() {
 fn only_a_confirmed_layout_on_separate_hosts_is_measured() {
     let same = hardware(run(40_000, &usage()));
     assert_eq!(same["machines"], measured(5));
-    assert_eq!(same["cores"], measured(4));
+    assert_eq!(same["cores"], extrapolated(4));
     assert_eq!(same["disk_writes_gb_per_day"], measured(4_530));
 
     assert_eq!(hardware(run(100, &usage()))["cores"], extrapolated(3));
@@ -169,7 +170,7 @@ fn the_quota_exceeds_the_default_only_if_an_even_spread_needs_it() {
 #[test]
 fn a_machine_has_at_least_what_a_node_used() {
     assert_eq!(hardware(run_with_node(|node| node.memory_mib = 20_480.0))["memory_gib"], extrapolated(22));
-    assert_eq!(hardware(run_with_node(|node| node.cpu = 4.0))["cores"], measured(6));
+    assert_eq!(hardware(run_with_node(|node| node.cpu = 4.0))["cores"], extrapolated(6));
 }
 
 #[test]
@@ -192,4 +193,104 @@ fn a_run_without_a_recommendation_says_why() {
     check(Results { confirmations: Vec::new(), ..run(100, &busy_host()) }, "generator on its own machine");
     let confirmations = vec![pass(CONFIRMED_PER_SECOND, true, Usage::default())];
     check(Results { confirmations, ..run(100, &usage()) }, "--metrics");
+}
+
+/// Returns the first lines of the report, and whether it passes.
+fn verdict(mut results: Results) -> (String, bool) {
+    let mut report = Report::default();
+    results.conclude(0, None);
+    results.add_to(&mut report);
+    (Vec::from_iter(report.highlights.iter().map(ToString::to_string)).join("\n"), report.is_success())
+}
+
+#[test]
+fn a_run_passes_only_if_the_clients_can_connect() {
+    let with_direct_limit = |limit| {
+        let mut results = Results { sessions: 2_000, ..run(40_000, &usage()) };
+        results.connections.per_cluster = limit;
+        verdict(results)
+    };
+    let (lines, passes) = with_direct_limit(372);
+    assert!(!passes && lines.starts_with("Write rate: fits"), "{lines}");
+    assert!(lines.contains("Direct clients: do not fit") && lines.contains("proxies: not tested"), "{lines}");
+    assert!(with_direct_limit(2_000).1);
+}
+
+#[test]
+fn machines_are_not_measured_without_a_failed_node() {
+    let mut results = run(40_000, &usage());
+    let healthy = Topology { cells: 8, groups: 1, group_size_min: 5, shards_min: 1, members: [].into() };
+    for scenario in &mut results.scenarios {
+        let mut fresh = Scenario::new(scenario.is_hot, false, &healthy);
+        fresh.passes = std::mem::take(&mut scenario.passes);
+        fresh.on_search_done(scenario.limit, SLO_US);
+        *scenario = fresh;
+    }
+    let (lines, _) = verdict(results);
+    assert!(
+        lines.contains("Not tested: a failed node") && lines.contains("5 machines for nodes (extrapolated)"),
+        "{lines}"
+    );
+}
+
+#[test]
+fn quota_refusals_are_not_blamed_on_the_cpu() {
+    let mut refusing = usage();
+    refusing.nodes[0].shard_cpu = 0.9;
+    refusing.nodes[0].quota_refusals = 2_980;
+    let results = run(100_000, &refusing);
+    assert!(results.scenarios[0].limited_by.as_ref().unwrap().starts_with("a quota ("));
+    assert_eq!(fit(results, 0), "not shown to fit");
+}
+
+/// Returns the first number in each column of a row of the table of sizes.
+fn documented_sizes(row: &str) -> [u32; 3] {
+    let page = include_str!("../../../../../docs/ops/requirements.md");
+    let line = page.lines().find(|line| line.starts_with(&format!("| {row}"))).expect(row);
+    let number = |cell: &str| cell.split_whitespace().next()?.replace(',', "").parse().ok();
+    Vec::from_iter(line.split('|').skip(2).filter_map(number)).try_into().expect(row)
+}
+
+#[test]
+fn documented_sizes_follow_the_planner() {
+    for size in 0..3 {
+        let documented = |row| documented_sizes(row)[size];
+        let [sessions, locks, writes] = ["Sessions", "Locks held", "Writes/s"].map(documented);
+        let mut results = Results { sessions, locks, ..run(CONFIRMED_PER_SECOND, &usage()) };
+        let node = &mut results.confirmations[0].usage.nodes[0];
+        node.shards = documented("`cluster.shards`");
+        node.cell_state_mib = f64::from(sessions * 512 + locks * 330) / MIB / 8.0;
+        let nodes = hardware(results);
+        assert_eq!(nodes["cell_memory_mib"], documented("`cell_memory_mib`"));
+        for (field, row) in [("cores", "Physical cores"), ("memory_gib", "Memory"), ("disk_gib", "Disk for")]
+        {
+            assert_eq!(nodes[field]["value"], documented(row), "{row} of size {size}");
+        }
+
+        let costs = Costs {
+            keep_alive_us: 200.0,
+            write_us: 250.0,
+            new_client_us: 4_000.0,
+            client_kib: 80.0,
+            clients: 2_000,
+        };
+        let demand = Demand {
+            clients: sessions,
+            locks,
+            writes_per_second: writes,
+            ttl_ms: 12_000,
+            deploy_seconds: 300.0,
+            cores_per_proxy: documented("Cores of each proxy"),
+        };
+        let proxies = json!(ProxyPlan::new(costs, demand, None));
+        for (field, row) in [
+            ("proxies", "Number of proxies"),
+            ("memory_gib", "Each proxy's memory"),
+            ("budget_mib", "`--memory-mib`"),
+            ("open_files", "Open file limit"),
+            ("deploy_seconds_min", "Shortest deploy"),
+        ] {
+            assert_eq!(proxies[field], documented(row), "{row} of size {size}");
+        }
+    }
 }

@@ -1,8 +1,9 @@
-//! Runs workloads through `lockstep proxy`, over gRPC.
+//! Runs workloads through `lockstep proxy`, over gRPC or HTTP.
 //!
-//! A `GrpcClient` replaces the client core, so the workloads, safety checks and reports are the same as for
+//! A `ProxyClient` replaces the client core, so the workloads, safety checks and reports are the same as for
 //! the native protocol.
 
+mod api;
 mod calls;
 mod channel;
 mod client;
@@ -15,7 +16,7 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
 use self::channel::Target;
-use self::client::GrpcClient;
+use self::client::ProxyClient;
 use super::{CLOSE_MS_MAX, SLEEP_MS_MAX};
 use crate::clock;
 use crate::cluster::proxy::Proxies;
@@ -29,8 +30,12 @@ pub(crate) fn run(proxies: &'static Proxies, connections: Vec<(&Load, Connection
     LocalSet::new().block_on(&runtime.expect("failed to start a tokio runtime"), async {
         let mut tasks = JoinSet::new();
         for (load, connection) in connections {
+            let endpoint = &proxies.endpoints[connection.number % proxies.endpoints.len()];
+            let scheme = if proxies.tls.is_some() { "https" } else { "http" };
             let target = Target {
-                endpoint: &proxies.endpoints[connection.number % proxies.endpoints.len()],
+                endpoint,
+                origin: format!("{scheme}://{endpoint}").parse().expect("the endpoint was validated"),
+                protocol: proxies.protocol,
                 tls: proxies.tls.as_ref(),
                 namespace: connection.namespace().into(),
                 number: connection.number,
@@ -44,9 +49,9 @@ pub(crate) fn run(proxies: &'static Proxies, connections: Vec<(&Load, Connection
 }
 
 /// Runs one connection until the load is over and its sessions are closed.
-async fn drive(target: Target, cell: u16, mut workload: Box<dyn Workload<GrpcClient>>) {
+async fn drive(target: Target, cell: u16, mut workload: Box<dyn Workload<ProxyClient>>) {
     let monitor = &target.monitor;
-    let mut client = GrpcClient::new(target.clone());
+    let mut client = ProxyClient::new(target.clone());
     let mut close_deadline = None;
     let mut is_close_acked = false;
     let mut had_outage = false;
@@ -61,7 +66,7 @@ async fn drive(target: Target, cell: u16, mut workload: Box<dyn Workload<GrpcCli
                 sleep(Duration::from_millis(until.ms_since(clock::now()).clamp(1, SLEEP_MS_MAX))).await;
             }
             if is_restart {
-                client = GrpcClient::new(target.clone());
+                client = ProxyClient::new(target.clone());
             }
             client.renew_all(clock::now());
             workload.on_outage_end(&mut client, clock::now());

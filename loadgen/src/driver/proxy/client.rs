@@ -1,11 +1,13 @@
-//! The sessions of one gRPC connection, reported with the client core's events.
+//! A group of sessions that use a proxy, reported with the client core's events.
 //!
-//! Each session sends its own keep-alive every third of its TTL, on a stream that the connection shares. Its
-//! deadline counts from when the request was sent.
+//! Each session sends its own keep-alive every third of its TTL, and its deadline counts from the send. Over
+//! gRPC, the sessions share one connection and one keep-alive stream. Over HTTP, each stands for a process
+//! with a library: it has its own connections, and makes a call for each keep-alive.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, FuturesUnordered, LocalBoxStream};
@@ -14,20 +16,23 @@ use lockstep_client_core::{
     AcquireOptions, CallId, Condition, Event, Failure, LossReason, Outcome, SessionKey, Time,
 };
 use lockstep_proxy::v1::{
-    AcquireRequest, CloseSessionRequest, GetSessionRequest, KeepAliveStreamRequest, KeepAliveStreamResponse,
-    OpenSessionRequest, OpenSessionResponse, ReleaseRequest,
+    AcquireRequest, CloseSessionRequest, GetSessionRequest, KeepAliveRequest, KeepAliveResponse,
+    KeepAliveStreamRequest, KeepAliveStreamResponse, OpenSessionRequest, OpenSessionResponse, ReleaseRequest,
 };
 use lockstep_wire::{Nonce, Status::SessionMoved};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
-use super::calls::{self, Api, RETRY_DELAY_MS, unary};
+use super::api::{Api, CallError, RETRY_DELAY};
+use super::calls::{self, unary};
 use super::channel::Target;
 use crate::clock;
+use crate::cluster::proxy::Protocol;
 use crate::driver::CLIENT_ID;
 use crate::workload::Sessions;
 
-/// A connection's keep-alives that are due within this interval share a write.
+/// A stream's keep-alives that are due within this interval share a write.
 const TICK_NS: u64 = 10_000_000;
 /// Further keep-alives are dropped while the proxy is not reading.
 const UNSENT_MAX: usize = 16_384;
@@ -38,6 +43,7 @@ const REPLIES_PER_POLL_MAX: usize = 256;
 const KEY_BITS: u32 = 24;
 
 struct Session {
+    api: Api,
     /// Empty until the session is open.
     handle: String,
     ttl_ms: u32,
@@ -48,6 +54,17 @@ struct Session {
 }
 
 impl Session {
+    /// Makes one attempt at a keep-alive, which ends before the next is due.
+    fn keep_alive(&self, key: SessionKey, now: Time) -> LocalBoxFuture<'static, Completion> {
+        let api = self.api.clone();
+        let request = KeepAliveRequest { session: self.handle.clone() };
+        let limit = Duration::from_millis((self.ttl_ms / 4).into());
+        Box::pin(async move {
+            let result = timeout(limit, api.keep_alive(&request)).await;
+            Completion::KeptAlive(key, now, result.unwrap_or_else(|late| Err(CallError::temporary(late))))
+        })
+    }
+
     /// Returns an event if the local deadline has newly passed.
     fn check_deadline(&mut self, key: SessionKey, now: Time) -> Option<Event> {
         let is_new = self.safe_until <= now && !std::mem::replace(&mut self.is_in_jeopardy, true);
@@ -68,7 +85,15 @@ enum Completion {
     Released(CallId, SessionKey, Outcome),
     /// The holds that `GetSession` did not return.
     Checked(Vec<CallId>),
-    Closed(Outcome),
+    KeptAlive(SessionKey, Time, Result<KeepAliveResponse, CallError>),
+    Closed(CallId, Outcome),
+}
+
+/// A session that waits to be closed.
+struct Unclosed {
+    call: CallId,
+    api: Api,
+    handle: String,
 }
 
 struct KeepAliveStream {
@@ -77,8 +102,9 @@ struct KeepAliveStream {
 }
 
 /// The simulated clients' side of one connection.
-pub(super) struct GrpcClient {
+pub(super) struct ProxyClient {
     target: Target,
+    /// The connection that gRPC sessions share.
     api: Api,
     stream: Option<KeepAliveStream>,
     started: Time,
@@ -90,17 +116,16 @@ pub(super) struct GrpcClient {
     /// When to send each keep-alive, and whether it is periodic rather than a retry.
     due: BinaryHeap<Reverse<(Time, SessionKey, bool)>>,
     calls: FuturesUnordered<LocalBoxFuture<'static, Completion>>,
-    /// Handles of the sessions that wait to be closed.
-    unclosed: Vec<String>,
+    unclosed: Vec<Unclosed>,
     closes_in_flight: usize,
     events: VecDeque<Event>,
     has_moved: bool,
 }
 
-impl GrpcClient {
-    pub(super) fn new(target: Target) -> GrpcClient {
-        GrpcClient {
-            api: target.connect(),
+impl ProxyClient {
+    pub(super) fn new(target: Target) -> ProxyClient {
+        ProxyClient {
+            api: Api::new(&target),
             target,
             stream: None,
             started: clock::now(),
@@ -117,10 +142,13 @@ impl GrpcClient {
         }
     }
 
-    /// Drops the connection. The next call opens another.
+    /// Drops the connections. The next calls open others.
     pub(super) fn disconnect(&mut self) {
-        self.api = self.target.connect();
+        self.api = Api::new(&self.target);
         self.stream = None;
+        for session in self.sessions.values_mut() {
+            session.api = api_of_new_session(&self.target, &self.api);
+        }
     }
 
     /// Restarts every open session's keep-alives at `at`.
@@ -142,9 +170,10 @@ impl GrpcClient {
         self.calls.is_empty() && self.unclosed.is_empty()
     }
 
-    /// Returns when [`GrpcClient::on_tick`] is next due.
+    /// Returns when [`ProxyClient::on_tick`] is next due.
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.due.peek().map(|Reverse((at, ..))| Time(at.0.next_multiple_of(TICK_NS)))
+        let tick_ns = if self.target.protocol == Protocol::Grpc { TICK_NS } else { 1 };
+        self.due.peek().map(|Reverse((at, ..))| Time(at.0.next_multiple_of(tick_ns)))
     }
 
     /// Sends the keep-alives that are due.
@@ -159,8 +188,12 @@ impl GrpcClient {
                 self.due.push(Reverse((next, key, true)));
             }
             self.events.extend(session.check_deadline(key, now));
+            if self.target.protocol == Protocol::Http {
+                self.calls.push(session.keep_alive(key, now));
+                continue;
+            }
             let sequence = ((now.0 - self.started.0) / 1_000) << KEY_BITS | key.0;
-            let stream = self.stream.get_or_insert_with(|| open_stream(self.api.clone()));
+            let stream = self.stream.get_or_insert_with(|| open_stream(&self.api));
             let _ = stream
                 .requests
                 .try_send(KeepAliveStreamRequest { session: session.handle.clone(), sequence });
@@ -174,7 +207,7 @@ impl GrpcClient {
                 if let Some(Poll::Ready(reply)) =
                     self.stream.as_mut().map(|it| it.replies.poll_next_unpin(cx))
                 {
-                    self.on_keep_alive(reply.and_then(Result::ok));
+                    self.on_stream_reply(reply.and_then(Result::ok));
                 } else if let Poll::Ready(Some(completion)) = self.calls.poll_next_unpin(cx) {
                     self.on_completion(completion);
                 } else if replies == 0 {
@@ -189,39 +222,54 @@ impl GrpcClient {
     }
 
     /// `None` means that the stream has ended.
-    fn on_keep_alive(&mut self, reply: Option<KeepAliveStreamResponse>) {
-        let retry_at = || clock::now().plus_ms(RETRY_DELAY_MS);
-        let Some(reply) = reply else {
+    fn on_stream_reply(&mut self, reply: Option<KeepAliveStreamResponse>) {
+        let Some(KeepAliveStreamResponse { sequence, valid_ms, change_counter, error, waited_ms }) = reply
+        else {
             self.stream = None;
-            return self.renew_all(retry_at());
+            return self.renew_all(retry_time());
         };
-        let key = SessionKey(reply.sequence & ((1 << KEY_BITS) - 1));
-        let sent_at = self.started.plus_ns((reply.sequence >> KEY_BITS) * 1_000);
+        let key = SessionKey(sequence & ((1 << KEY_BITS) - 1));
+        let sent_at = self.started.plus_ns((sequence >> KEY_BITS) * 1_000);
+        let error = error.map(|error| match Code::from_i32(error.code.cast_signed()) {
+            Code::Unavailable | Code::ResourceExhausted => CallError::temporary(error.message),
+            _ => CallError::rejected(&error.reason, &error.message),
+        });
+        let reply = KeepAliveResponse { valid_ms, change_counter, waited_ms };
+        self.on_keep_alive(key, sent_at, error.map_or(Ok(reply), Err));
+    }
+
+    fn on_keep_alive(
+        &mut self,
+        key: SessionKey,
+        sent_at: Time,
+        result: Result<KeepAliveResponse, CallError>,
+    ) {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         self.events.extend(session.check_deadline(key, clock::now()));
-        if let Some(error) = reply.error {
-            match Code::from_i32(error.code.cast_signed()) {
-                Code::Unavailable | Code::ResourceExhausted => {
-                    if !std::mem::replace(&mut session.is_retry_due, true) {
-                        self.due.push(Reverse((retry_at(), key, false)));
-                    }
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(CallError::Temporary { .. }) => {
+                if !std::mem::replace(&mut session.is_retry_due, true) {
+                    self.due.push(Reverse((retry_time(), key, false)));
                 }
-                _ if error.reason == SessionMoved.name() => self.has_moved = true,
-                _ => self.end_session(key, LossReason::Unknown),
+                return;
             }
-            return;
-        }
+            Err(CallError::Final(Failure::Rejected { status: SessionMoved, .. })) => {
+                return self.has_moved = true;
+            }
+            Err(CallError::Final(_)) => return self.end_session(key, LossReason::Unknown),
+        };
         let deadline = sent_at.plus_ms(reply.waited_ms.into()).plus_ms(reply.valid_ms.into());
         session.safe_until = session.safe_until.max(deadline);
         session.is_in_jeopardy = false;
         self.events.push_back(Event::Confirmed { sessions: 1, sent_at });
         if std::mem::replace(&mut session.change_counter, reply.change_counter) != reply.change_counter {
-            let mut api = self.api.clone();
+            let api = session.api.clone();
             let request = GetSessionRequest { session: session.handle.clone() };
             let holds = self.holds.iter().filter(|(_, hold)| hold.session == key);
             let mut missing: Vec<CallId> = holds.map(|(acquire, _)| *acquire).collect();
             self.calls.push(Box::pin(async move {
-                match unary(async || api.get_session(request.clone()).await).await {
+                match unary(async || api.get_session(&request).await).await {
                     Ok(found) => {
                         missing.retain(|it| found.claims.iter().all(|claim| claim.request_id != it.0))
                     }
@@ -236,7 +284,10 @@ impl GrpcClient {
     fn on_completion(&mut self, completion: Completion) {
         let (call, key, outcome) = match completion {
             Completion::Opened(call, key, sent_at, Ok(reply)) => {
-                let Some(session) = self.sessions.get_mut(&key) else { return self.close(reply.session) };
+                let Some(session) = self.sessions.get_mut(&key) else {
+                    let call = self.next_call();
+                    return self.close(Unclosed { call, api: self.api.clone(), handle: reply.session });
+                };
                 session.handle = reply.session;
                 session.ttl_ms = reply.ttl_ms;
                 session.safe_until = sent_at.plus_ms(reply.waited_ms.into()).plus_ms(reply.valid_ms.into());
@@ -259,12 +310,12 @@ impl GrpcClient {
             Completion::Checked(missing) => {
                 return missing.into_iter().for_each(|acquire| self.lose_hold(acquire, LossReason::Unknown));
             }
-            Completion::Closed(outcome) => {
+            Completion::KeptAlive(key, sent_at, result) => return self.on_keep_alive(key, sent_at, result),
+            Completion::Closed(call, outcome) => {
                 self.closes_in_flight -= 1;
-                if let Some(handle) = self.unclosed.pop() {
-                    self.close(handle);
+                if let Some(next) = self.unclosed.pop() {
+                    self.close(next);
                 }
-                let call = self.next_call();
                 return self.events.push_back(Event::Finished { call, outcome });
             }
         };
@@ -298,20 +349,21 @@ impl GrpcClient {
         }
     }
 
-    fn close(&mut self, session: String) {
+    fn close(&mut self, session: Unclosed) {
         if self.closes_in_flight == CLOSING_MAX {
             return self.unclosed.push(session);
         }
         self.closes_in_flight += 1;
-        let mut api = self.api.clone();
-        let request = CloseSessionRequest { session };
+        let Unclosed { call, api, handle } = session;
+        let request = CloseSessionRequest { session: handle };
         self.calls.push(Box::pin(async move {
-            Completion::Closed(match unary(async || api.close_session(request.clone()).await).await {
+            let outcome = match unary(async || api.close_session(&request).await).await {
                 Ok(reply) => {
                     Outcome::Closed { released_total: reply.released_total, released: reply.released }
                 }
                 Err(failure) => Outcome::Failed(failure),
-            })
+            };
+            Completion::Closed(call, outcome)
         }));
     }
 
@@ -324,9 +376,25 @@ impl GrpcClient {
     fn handle(&self, key: SessionKey) -> String {
         self.sessions.get(&key).map(|session| session.handle.clone()).unwrap_or_default()
     }
+
+    fn api(&self, key: SessionKey) -> Api {
+        self.sessions.get(&key).map_or(&self.api, |session| &session.api).clone()
+    }
 }
 
-fn open_stream(mut api: Api) -> KeepAliveStream {
+fn api_of_new_session(target: &Target, shared: &Api) -> Api {
+    match target.protocol {
+        Protocol::Grpc => shared.clone(),
+        Protocol::Http => Api::new(target),
+    }
+}
+
+fn retry_time() -> Time {
+    clock::now().plus_ms(RETRY_DELAY.subsec_millis().into())
+}
+
+fn open_stream(api: &Api) -> KeepAliveStream {
+    let mut api = api.grpc();
     let (requests, mut unsent) = mpsc::channel(UNSENT_MAX);
     let call = async move { api.keep_alive_stream(stream::poll_fn(move |cx| unsent.poll_recv(cx))).await };
     KeepAliveStream {
@@ -335,14 +403,17 @@ fn open_stream(mut api: Api) -> KeepAliveStream {
     }
 }
 
-impl Sessions for GrpcClient {
+impl Sessions for ProxyClient {
+    const REPORTS_QUEUING: bool = false;
+
     /// The proxy chooses the nonce.
     fn open_session(&mut self, ttl_ms: u32, _: Nonce, now: Time) -> (SessionKey, CallId) {
         self.last_session = (self.last_session + 1) % (1 << KEY_BITS);
         let key = SessionKey(self.last_session);
         let call = self.next_call();
-        let mut api = self.api.clone();
+        let api = api_of_new_session(&self.target, &self.api);
         let session = Session {
+            api: api.clone(),
             handle: String::new(),
             ttl_ms,
             safe_until: now,
@@ -354,14 +425,14 @@ impl Sessions for GrpcClient {
         let namespace = self.target.namespace.to_string();
         let request = OpenSessionRequest { namespace, client_id: CLIENT_ID.to_owned(), ttl_ms };
         self.calls.push(Box::pin(async move {
-            Completion::Opened(call, key, now, unary(async || api.open_session(request.clone()).await).await)
+            Completion::Opened(call, key, now, unary(async || api.open_session(&request).await).await)
         }));
         (key, call)
     }
 
     fn acquire(&mut self, key: SessionKey, options: AcquireOptions, _: Time) -> CallId {
         let call = self.next_call();
-        let api = self.api.clone();
+        let api = self.api(key);
         let AcquireOptions { name, wait_ms, .. } = options;
         let request = AcquireRequest {
             session: self.handle(key),
@@ -384,15 +455,21 @@ impl Sessions for GrpcClient {
             return call;
         };
         let request = ReleaseRequest { session: self.handle(key), name, token, request_id: 0 };
-        let released = calls::release(self.api.clone(), request);
+        let released = calls::release(self.api(key), request);
         self.calls.push(released.map(move |outcome| Completion::Released(call, key, outcome)).boxed_local());
         call
     }
 
-    fn close_session(&mut self, key: SessionKey, _: Time) {
+    fn close_session(&mut self, key: SessionKey, _: Time) -> CallId {
+        let call = self.next_call();
         if let Some(session) = self.sessions.remove(&key).filter(|session| !session.handle.is_empty()) {
-            self.close(session.handle);
+            self.close(Unclosed { call, api: session.api, handle: session.handle });
         }
+        call
+    }
+
+    fn read(&mut self, _: String, _: Time) -> CallId {
+        unreachable!("the command line rejects --proxy for the profiles that read")
     }
 
     fn safe_until(&self, acquire: CallId) -> Option<Time> {

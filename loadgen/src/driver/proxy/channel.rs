@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
+use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{Request, Response, Uri};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -25,7 +26,7 @@ use tonic::codegen::{Service, StdError};
 
 use crate::clock;
 use crate::cluster::credentials::credentials;
-use crate::cluster::proxy::tls_builder;
+use crate::cluster::proxy::{Protocol, tls_builder};
 use crate::driver::source_address;
 use crate::measure::Monitor;
 
@@ -40,6 +41,8 @@ const JITTER_PERCENT: u64 = 20;
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) endpoint: &'static str,
+    pub(super) origin: Uri,
+    pub(super) protocol: Protocol,
     pub(super) tls: Option<&'static ClientConfig>,
     pub(super) namespace: Rc<str>,
     /// The connection's number within the run.
@@ -60,13 +63,17 @@ struct Failed {
 /// Clones share the connection, which closes when the last one is dropped.
 #[derive(Clone)]
 pub(super) struct Channel {
-    target: Rc<Target>,
+    pub(super) target: Rc<Target>,
+    /// The bearer token, if any, for each call.
+    authorization: Option<HeaderValue>,
     attempt: Rc<RefCell<Option<Attempt>>>,
 }
 
 impl Channel {
     pub(super) fn new(target: Target) -> Channel {
-        Channel { target: Rc::new(target), attempt: Rc::default() }
+        let bearer = credentials().token.map(|token| format!("Bearer {}", token.current().expose()));
+        let authorization = bearer.map(|text| text.parse().expect("a token is ASCII"));
+        Channel { target: Rc::new(target), authorization, attempt: Rc::default() }
     }
 
     /// Returns the latest attempt, or starts another if one is due.
@@ -108,7 +115,8 @@ impl Service<Request<Body>> for Channel {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        request.headers_mut().extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
         let attempt = self.attempt();
         Box::pin(async move {
             let mut sender = attempt.wait().await.clone().map_err(|failed| failed.error)?;
@@ -118,11 +126,6 @@ impl Service<Request<Body>> for Channel {
 }
 
 impl Target {
-    pub(super) fn origin(&self) -> Uri {
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}", self.endpoint).parse().expect("the endpoint was validated")
-    }
-
     async fn dial(&self) -> Result<SendRequest<Body>, StdError> {
         self.monitor.on_dial(clock::now());
         let mut tcp = HttpConnector::new();
@@ -136,7 +139,7 @@ impl Target {
         if let Some(name) = credentials().tls.and_then(|tls| tls.server_name(self.endpoint).ok()) {
             connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
         }
-        let stream = connector.enable_http2().wrap_connector(tcp).call(self.origin()).await?;
+        let stream = connector.enable_http2().wrap_connector(tcp).call(self.origin.clone()).await?;
         let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
         tokio::spawn(connection);
         Ok(sender)
@@ -160,8 +163,11 @@ mod tests {
         let tls = tls_builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
         let monitor = Arc::new(Monitor::new(Operation::Release, 1));
         monitor.begin(Time(0), Time::NEVER);
+        let endpoint = silent.local_addr().unwrap().to_string().leak();
         let mut channel = Channel::new(Target {
-            endpoint: silent.local_addr().unwrap().to_string().leak(),
+            origin: format!("https://{endpoint}").parse().unwrap(),
+            endpoint,
+            protocol: Protocol::Grpc,
             tls: Some(Box::leak(Box::new(tls))),
             namespace: "load".into(),
             number: 258,
