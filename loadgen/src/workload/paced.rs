@@ -307,6 +307,7 @@ impl<C: Sessions> Workload<C> for Paced {
 
 #[cfg(test)]
 mod tests {
+    use lockstep_client_core::ClientCore;
 
     use super::*;
     use crate::measure::{LATENCY_US_MAX, Phase};
@@ -319,7 +320,7 @@ mod tests {
         paced.on_tick(&mut core, START);
         let phase = paced.connection.group.schedule(Phase::paced("steady", 100, 100_000), START);
         let mut ticks = 0;
-        while let Some(now) = paced.deadline().filter(|_| ticks < 1_000) {
+        while let Some(now) = Workload::<ClientCore>::deadline(&paced).filter(|_| ticks < 1_000) {
             paced.on_tick(&mut core, now);
             ticks += 1;
         }
