@@ -16,14 +16,19 @@
 //! - `round`: ReadIndex rounds
 //! - `space`: low disk space
 //! - `health`, `status`: stall detection and read-only queries
+//!
+//! `role` holds the state that ends with a role, and `invariants` states what holds between any two inputs.
 
 mod bootstrap;
+mod catalog;
 mod durability;
 mod election;
+mod election_timer;
 mod event;
 mod health;
 mod heartbeat_gap;
 mod install;
+mod invariants;
 mod level;
 mod log;
 mod membership;
@@ -34,6 +39,7 @@ mod rank;
 mod rebalance;
 mod replication;
 mod restore;
+mod role;
 mod round;
 mod space;
 mod status;
@@ -46,22 +52,22 @@ use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_wire::limit::MEMBERS_MAX;
 use lockstep_wire::peer::{CellHello, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection};
-use lockstep_wire::rng::Rng;
 use lockstep_wire::{
     BootstrapId, CellId, FeatureLevel, HardStatePayload, Incarnation, Levels, LogIndex, NodeId, Quarantine,
-    RoundId, SnapshotId, Term,
+    RoundId, Term,
 };
 
 use self::bootstrap::Bootstrap;
+use self::catalog::SnapshotCatalog;
 use self::durability::Durability;
-use self::health::Watchdog;
+use self::election_timer::ElectionTimer;
+use self::health::LocalStalls;
 use self::heartbeat_gap::HeartbeatGap;
-use self::install::SnapshotTransfer;
 use self::log::Log;
 use self::progress::Progress;
+use self::quarantine::StoredCommit;
 use self::rebalance::Failures;
-use self::round::Rounds;
-use self::transfer::Transfer;
+use self::role::{Leadership, Role};
 use crate::members::MembershipHistory;
 use crate::{AppendId, Effect, Effects, Halt, LogRead, RecordHead, RecordKind, SnapshotRead, Span, Time};
 
@@ -121,14 +127,6 @@ impl RaftConfig {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Role {
-    Follower,
-    PreCandidate,
-    Candidate,
-    Leader,
-}
-
 /// Another member, or a guest.
 #[derive(Debug)]
 struct Peer {
@@ -179,25 +177,6 @@ impl Peer {
     }
 }
 
-/// State used only while this node is the leader.
-#[derive(Debug)]
-struct Leadership {
-    rounds: Rounds,
-    heartbeat_at: Time,
-    noop_index: LogIndex,
-    is_serving: bool,
-    transfer: Option<Transfer>,
-    snapshot_transfer: Option<SnapshotTransfer>,
-    /// Round-robin position in `peers` for snapshot transfers.
-    snapshot_cursor: usize,
-    /// When the commit index last advanced, or an entry was appended to a fully committed log.
-    commit_progress_at: Time,
-    /// Earliest time to transfer leadership because of low disk space.
-    low_space_transfer_at: Time,
-    /// Earliest time to look for a more preferred leader.
-    rebalance_at: Time,
-}
-
 /// The Raft node of one cell.
 #[derive(Debug)]
 pub struct Raft {
@@ -215,48 +194,28 @@ pub struct Raft {
     bootstrap: Bootstrap,
     /// The feature level of the applied state.
     level: FeatureLevel,
-    rng: Rng,
 
     term: Term,
     vote: Option<NodeId>,
     role: Role,
     leader: Option<NodeId>,
-    election_at: Time,
-    last_leader_contact: Time,
-    /// The link to the leader has failed since the last contact.
-    is_leader_link_broken: bool,
-    /// Until this time, failed pre-votes are retried quickly because the leader has just failed.
-    fast_retry_until: Time,
-    /// This process has neither seen a leader nor campaigned yet.
-    is_fresh: bool,
-    /// The current campaign was triggered by `TimeoutNow`.
-    is_transfer_target: bool,
+    election_timer: ElectionTimer,
     failures: Failures,
 
     log: Log,
     durability: Durability,
     committed: LogIndex,
-    /// The commit index in the hard state. It only serves to detect conflicts.
-    stored_commit: LogIndex,
-    /// Earliest time to advance `stored_commit`.
-    store_commit_at: Time,
+    stored_commit: StoredCommit,
     applied: LogIndex,
     /// The log is known to match the current leader's through this index.
     verified: LogIndex,
     /// The commit index in the latest heartbeat that had one, and its arrival time.
     leader_commit: Option<(LogIndex, Time)>,
     is_ack_due: bool,
-    /// The newest recorded snapshot that is not known to be corrupt.
-    snapshot: Option<SnapshotId>,
-    /// The previous snapshot, retained for a while.
-    older_snapshot: Option<SnapshotId>,
-    /// The index of the latest snapshot record, durable or not.
-    snapshot_record_index: LogIndex,
-    /// The newest recorded snapshot, if neither it nor an older one could be loaded. The node then has no
-    /// state.
-    missing_snapshot: Option<SnapshotId>,
-    snapshot_requested_at: Time,
-    /// The first index of the log read in flight.
+    snapshots: SnapshotCatalog,
+    /// Round-robin position in `peers` for snapshot transfers.
+    snapshot_cursor: usize,
+    /// The first index of the log read in flight, which can complete in a later term.
     pending_read: Option<LogIndex>,
     /// Round-robin position in `peers` for log reads.
     read_cursor: usize,
@@ -264,13 +223,9 @@ pub struct Raft {
     is_low_on_space: bool,
     /// See [`Raft::decline_leadership`].
     declines_leadership: bool,
-    commit_watchdog: Watchdog,
+    stalls: LocalStalls,
     heartbeat_gap: HeartbeatGap,
-    is_disk_stalled: bool,
-    /// When the leader's bulk lane last delivered bytes to this shard, for any cell.
-    bulk_received_at: Option<Time>,
 
-    leadership: Leadership,
     stop: Option<transfer::Stop>,
     events: VecDeque<RaftEvent>,
     /// An error found at startup. The first tick halts with it.
@@ -294,12 +249,12 @@ impl Raft {
         );
         assert!(restored.has_payloads(), "unapplied payloads must be in memory");
         let through = restored.loaded.map_or(LogIndex(0), |snapshot| snapshot.index);
-        let missing_snapshot = restored.recorded_snapshot.filter(|_| restored.lacks_state());
+        let snapshots = SnapshotCatalog::new(&restored);
         // Snapshots contain only committed entries, so the latest record gives a commit index even if an
         // older snapshot was loaded.
         let committed = restored
             .recorded_snapshot
-            .filter(|_| missing_snapshot.is_none())
+            .filter(|_| snapshots.missing().is_none())
             .map_or(through, |snapshot| snapshot.index);
         let mut memberships = restored.memberships(&config);
         memberships.commit(committed);
@@ -309,7 +264,7 @@ impl Raft {
         let listed = memberships.current().members().iter().map(|member| member.node);
         let is_alone = listed.chain(config.members.iter().copied()).all(|node| node == config.node);
         let alone_without_state =
-            missing_snapshot.filter(|_| is_alone && !config.is_joining).map(|missing| {
+            snapshots.missing().filter(|_| is_alone && !config.is_joining).map(|missing| {
                 format!(
                     "cell {}: snapshot {missing} cannot be loaded, and this node knows no other member to \
                      fetch it from. If the cell has other members, \
@@ -326,52 +281,28 @@ impl Raft {
             quarantine: restored.quarantine,
             is_quarantine_reported: false,
             level: restored.level.unwrap_or(FeatureLevel::FIRST),
-            rng: Rng::new(config.seed),
             term: restored.term.max(restored.log.last_term()),
             vote: restored.vote,
             role: Role::Follower,
             leader: None,
-            election_at: Time::NEVER,
-            last_leader_contact: Time(0),
-            is_leader_link_broken: true,
-            fast_retry_until: Time(0),
-            is_fresh: true,
-            is_transfer_target: false,
+            election_timer: ElectionTimer::new(&config),
             failures: Failures::default(),
             durability: Durability::new(restored.log.last_index(), Span(config.election_min.0 / 16)),
             log: restored.log,
             committed,
-            stored_commit: restored.stored_commit,
-            store_commit_at: now + quarantine::COMMIT_STORE_INTERVAL,
+            stored_commit: StoredCommit::new(restored.stored_commit, now),
             applied: through,
             verified: LogIndex(0),
             leader_commit: None,
             is_ack_due: false,
-            snapshot: restored.loaded,
-            older_snapshot: None,
-            snapshot_record_index: restored.recorded_snapshot.map_or(LogIndex(0), |snapshot| snapshot.index),
-            missing_snapshot,
-            snapshot_requested_at: Time(0),
+            snapshots,
+            snapshot_cursor: 0,
             pending_read: None,
             read_cursor: 0,
             is_low_on_space: false,
             declines_leadership: false,
-            commit_watchdog: Watchdog::default(),
+            stalls: LocalStalls::default(),
             heartbeat_gap: HeartbeatGap::default(),
-            is_disk_stalled: false,
-            bulk_received_at: None,
-            leadership: Leadership {
-                rounds: Rounds::new(config.round_interval),
-                heartbeat_at: Time::NEVER,
-                noop_index: LogIndex(0),
-                is_serving: false,
-                transfer: None,
-                snapshot_transfer: None,
-                snapshot_cursor: 0,
-                commit_progress_at: now,
-                low_space_transfer_at: now,
-                rebalance_at: now,
-            },
             stop: None,
             events: VecDeque::new(),
             fatal_error: bootstrap.incarnation_error(&config).or(alone_without_state),
@@ -383,7 +314,7 @@ impl Raft {
         if raft.is_bootstrapped() {
             raft.arm_election(now);
             if raft.peers.is_empty() {
-                raft.election_at = now;
+                raft.election_timer.arm_at(now);
             }
         }
         raft
@@ -395,9 +326,9 @@ impl Raft {
             fx.push(Effect::Halt(Halt { reason }));
         }
         self.tick_bootstrap(now, fx);
-        if self.role == Role::Leader {
+        if self.is_leader() {
             self.tick_leader(now, fx);
-        } else if now >= self.election_at {
+        } else if now >= self.election_timer.deadline() {
             self.start_pre_vote(now, fx);
         }
         self.tick_stop(now, fx);
@@ -408,7 +339,7 @@ impl Raft {
         self.notify_removed_peers(fx);
         self.report_own_quarantine(fx);
         self.store_commit_if_due(now, fx);
-        if self.role == Role::Leader {
+        if self.is_leader() {
             self.begin_round_if_due(now, fx);
             self.replicate(now, fx);
         } else {
@@ -438,7 +369,7 @@ impl Raft {
             self.on_deferred(deferred, now, fx);
         }
         let has_advanced = self.durability.durable_index() > durable_before || !was_hard_state_durable;
-        if self.role == Role::Leader {
+        if self.is_leader() {
             self.advance_commit(now);
         } else if has_advanced && self.verified > LogIndex(0) {
             self.is_ack_due = true;
@@ -459,7 +390,10 @@ impl Raft {
     /// Handles a link that is now up in both directions. `election_timeout` is the peer's minimum.
     pub fn on_link_up(&mut self, peer: NodeId, election_timeout: Span, now: Time, fx: &mut Effects) {
         self.linked.insert(peer, election_timeout);
-        self.leadership.heartbeat_at = self.leadership.heartbeat_at.min(now + self.heartbeat_interval());
+        let interval = self.heartbeat_interval();
+        if let Role::Leader(leadership) = &mut self.role {
+            leadership.heartbeat_at = leadership.heartbeat_at.min(now + interval);
+        }
         let Some(peer_index) = self.find_peer(peer).or_else(|| self.add_guest(peer)) else { return };
         self.peers[peer_index].is_linked = true;
         self.peers[peer_index].has_rejected_us = false;
@@ -573,7 +507,7 @@ impl Raft {
         fx: &mut Effects,
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> Option<LogIndex> {
-        let may_append = self.role == Role::Leader && !self.is_transferring() && self.stop.is_none();
+        let may_append = self.is_leader() && !self.is_transferring() && self.stop.is_none();
         may_append.then(|| self.append_as_leader(now, fx, payload))
     }
 
@@ -587,8 +521,10 @@ impl Raft {
         }
         let index = self.applied.next();
         self.applied = index;
-        if self.role == Role::Leader && index == self.leadership.noop_index {
-            self.leadership.is_serving = true;
+        if let Role::Leader(leadership) = &mut self.role
+            && index == leadership.noop_index
+        {
+            leadership.is_serving = true;
             self.events.push_back(RaftEvent::Serving { term: self.term });
             self.announce_rounds();
         }
@@ -610,7 +546,8 @@ impl Raft {
 
     /// Requests a ReadIndex round that starts after this call. Returns `None` if this node is not the leader.
     pub fn request_round(&mut self, urgency: Urgency) -> Option<RoundId> {
-        (self.role == Role::Leader).then(|| self.leadership.rounds.request(urgency))
+        let Role::Leader(leadership) = &mut self.role else { return None };
+        Some(leadership.rounds.request(urgency))
     }
 
     /// Returns the next pending event.
@@ -623,9 +560,9 @@ impl Raft {
         if self.fatal_error.is_some() {
             return Time(0);
         }
-        let role = match self.role {
-            Role::Leader => self.leader_deadline(),
-            Role::Follower | Role::PreCandidate | Role::Candidate => self.election_at,
+        let role = match &self.role {
+            Role::Leader(leadership) => leadership.deadline(),
+            Role::Follower | Role::PreCandidate | Role::Candidate { .. } => self.election_timer.deadline(),
         };
         role.min(self.bootstrap_deadline()).min(self.stop_deadline())
     }
@@ -633,6 +570,12 @@ impl Raft {
     /// Whether this replica knows that bootstrap is complete.
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrap.is_bootstrapped()
+    }
+
+    /// For code that runs only on a leader. Panics in any other role.
+    fn leadership_mut(&mut self) -> &mut Leadership {
+        let Role::Leader(leadership) = &mut self.role else { panic!("this node is not the leader") };
+        leadership
     }
 
     fn find_peer(&self, node: NodeId) -> Option<usize> {
@@ -665,7 +608,7 @@ impl Raft {
         if !self.is_active(peer_index) {
             return;
         }
-        if self.role == Role::Leader {
+        if self.is_leader() {
             self.peers[peer_index].progress.probe();
         } else {
             self.expedite_first_election(now);
@@ -678,7 +621,8 @@ impl Raft {
     }
 
     fn write_hard_state(&self, append: AppendId, fx: &mut Effects) {
-        let head = RecordHead { kind: RecordKind::HardState, term: self.term, index: self.stored_commit };
+        let head =
+            RecordHead { kind: RecordKind::HardState, term: self.term, index: self.stored_commit.index() };
         let payload = HardStatePayload { vote: self.vote, quarantine: self.quarantine };
         fx.append(append, head, |out| payload.encode(out));
     }

@@ -263,7 +263,7 @@ impl World {
         let serving = serving.filter(|(_, raft)| raft.is_leader() && raft.is_serving());
         let (node, raft) = serving.max_by_key(|(_, raft)| raft.term())?;
         let is_leaving = node.process.as_ref().is_some_and(Process::is_stopping) || raft.is_transferring();
-        let (confirmed, round) = raft.rounds();
+        let (confirmed, round) = raft.rounds()?;
         Some(Serving {
             node: Plan::node_id(node.index),
             term: raft.term(),

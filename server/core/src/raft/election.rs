@@ -10,6 +10,7 @@ use lockstep_wire::peer::{PeerMessage, VoteKind};
 use lockstep_wire::{LogIndex, NodeId, Term};
 
 use super::durability::Deferred;
+use super::role::Leadership;
 use super::{Raft, RaftEvent, Role};
 use crate::{Effect, Effects, Halt, Lane, Span, Time};
 
@@ -34,13 +35,13 @@ impl Raft {
     /// Resets the election timer. The followers of a leader time out in rank order, from the minimum timeout.
     /// Later rounds are random.
     pub(super) fn arm_election(&mut self, now: Time) {
-        self.election_at = if !self.is_bootstrapped() || self.stop.is_some() || self.is_removed {
-            Time::NEVER
-        } else if self.role == Role::Follower && self.leader.is_some() {
-            now + self.config.election_min + self.stagger()
+        if !self.is_bootstrapped() || self.stop.is_some() || self.is_removed {
+            self.election_timer.disarm();
+        } else if matches!(self.role, Role::Follower) && self.leader.is_some() {
+            self.election_timer.arm_at(now + self.config.election_min + self.stagger());
         } else {
-            now + Span(self.rng.between(self.config.election_min.0, self.config.election_max.0))
-        };
+            self.election_timer.arm_randomly(now);
+        }
     }
 
     /// This node's campaign delay, based on its rank among the voters other than the leader.
@@ -57,18 +58,18 @@ impl Raft {
         let is_reachable_voter =
             |peer_index: &usize| self.peers[*peer_index].is_voter && self.is_active(*peer_index);
         let reachable = (0..self.peers.len()).filter(is_reachable_voter).count();
-        if self.is_fresh && self.stop.is_none() && reachable + 1 >= self.majority() {
+        if self.election_timer.is_fresh() && self.stop.is_none() && reachable + 1 >= self.majority() {
             let delay = Span(2 * self.config.heartbeat.0 + self.stagger().0);
-            self.election_at = self.election_at.min(now + delay);
+            self.election_timer.expedite(now + delay);
         }
     }
 
     /// Campaigns early on "connection refused", which means that the leader's process is down.
     pub(super) fn on_leader_link_broken(&mut self, is_refused: bool, now: Time) {
-        self.is_leader_link_broken = true;
+        self.election_timer.on_leader_link_broken();
         if is_refused && self.stop.is_none() {
-            self.election_at = self.election_at.min(now + self.stagger());
-            self.fast_retry_until = now + self.config.election_min;
+            self.election_timer.expedite(now + self.stagger());
+            self.election_timer.on_leader_failed(now);
         }
     }
 
@@ -77,9 +78,7 @@ impl Raft {
         match self.leader {
             Some(leader) if leader == self.config.node => true,
             Some(leader) if leader == candidate => false,
-            Some(_) => {
-                !self.is_leader_link_broken && now.since(self.last_leader_contact) < self.config.election_min
-            }
+            Some(_) => self.election_timer.is_leader_live(now),
             None => false,
         }
     }
@@ -96,15 +95,11 @@ impl Raft {
             return self.arm_election(now);
         }
         if self.leader.take().is_some() {
-            // Voters that heard from the leader a little later refuse until their own minimum has passed.
-            self.fast_retry_until = now + self.config.election_min;
+            self.election_timer.on_leader_failed(now);
         }
         self.arm_election(now);
-        if now < self.fast_retry_until {
-            let retry_delay = Span(STAGGER.0 * self.membership().voters().count() as u64);
-            self.election_at = self.election_at.min(now + retry_delay);
-        }
-        self.is_fresh = false;
+        let retry_delay = Span(STAGGER.0 * self.membership().voters().count() as u64);
+        self.election_timer.on_pre_vote(retry_delay, now);
         self.abandon_campaign(now);
         self.role = Role::PreCandidate;
         self.clear_votes();
@@ -113,20 +108,21 @@ impl Raft {
     }
 
     /// Starts a new term and votes for itself. Vote requests are sent once that is durable.
-    fn campaign(&mut self, now: Time, fx: &mut Effects) {
+    fn campaign(&mut self, vote_kind: VoteKind, now: Time, fx: &mut Effects) {
         self.leader = None;
         self.arm_election(now);
-        self.role = Role::Candidate;
+        self.role = Role::Candidate { is_transfer: vote_kind == VoteKind::Transfer };
         self.clear_votes();
         self.set_term(Term(self.term.0 + 1), Some(self.config.node), now, fx);
         self.durability.defer(self.durability.hard_state(), Deferred::Campaign { term: self.term });
     }
 
     pub(super) fn request_votes(&mut self, term: Term, now: Time, fx: &mut Effects) {
-        if self.role != Role::Candidate || self.term != term {
+        let Role::Candidate { is_transfer } = self.role else { return };
+        if self.term != term {
             return;
         }
-        let vote_kind = if self.is_transfer_target { VoteKind::Transfer } else { VoteKind::Vote };
+        let vote_kind = if is_transfer { VoteKind::Transfer } else { VoteKind::Vote };
         self.send_vote_requests(vote_kind, term, fx);
         self.count_votes(now, fx);
     }
@@ -151,22 +147,19 @@ impl Raft {
             return;
         }
         match self.role {
-            Role::PreCandidate => {
-                self.is_transfer_target = false;
-                self.campaign(now, fx);
-            }
+            Role::PreCandidate => self.campaign(VoteKind::Vote, now, fx),
             // The node's own vote was durable before it requested any others.
-            Role::Candidate => self.become_leader(now, fx),
-            Role::Follower | Role::Leader => {}
+            Role::Candidate { is_transfer } => self.become_leader(is_transfer, now, fx),
+            Role::Follower | Role::Leader(_) => {}
         }
     }
 
-    fn become_leader(&mut self, now: Time, fx: &mut Effects) {
-        self.role = Role::Leader;
+    fn become_leader(&mut self, is_transfer: bool, now: Time, fx: &mut Effects) {
+        let noop_index = self.log.last_index().next();
+        self.role = Role::Leader(Leadership::new(&self.config, noop_index, now));
         self.leader = Some(self.config.node);
-        self.is_fresh = false;
         self.is_ack_due = false;
-        self.events.push_back(RaftEvent::Elected { term: self.term, is_transfer: self.is_transfer_target });
+        self.events.push_back(RaftEvent::Elected { term: self.term, is_transfer });
         if self.is_membership_changing() {
             // A leader also enforces the incarnations of an uncommitted membership.
             self.on_members_changed(now);
@@ -176,21 +169,21 @@ impl Raft {
 
     /// Becomes a follower in the current term.
     pub(super) fn step_down(&mut self, reason: &'static str, now: Time) {
-        if self.role == Role::Leader {
+        if self.is_leader() {
             let is_planned = self.stop.is_some() || self.has_sent_timeout_now();
             self.events.push_back(RaftEvent::SteppedDown { term: self.term, reason, is_planned });
             if !is_planned {
                 self.on_failure_to_lead(now);
             }
             self.leader = None;
-            self.stop_leading();
+            self.forget_incarnation_mismatches();
         }
         self.become_follower(now);
     }
 
     /// Records a failure if this node was campaigning to complete a transfer.
     fn abandon_campaign(&mut self, now: Time) {
-        if self.role == Role::Candidate && self.is_transfer_target {
+        if matches!(self.role, Role::Candidate { is_transfer: true }) {
             self.on_failure_to_lead(now);
         }
     }
@@ -248,7 +241,7 @@ impl Raft {
         }
         self.on_newer_term(term, now, fx);
         let is_other = self.leader.is_some_and(|leader| leader != from);
-        if is_other || self.role == Role::Leader {
+        if is_other || self.is_leader() {
             let cell = self.config.cell;
             let node = self.config.node;
             let reason = format!(
@@ -263,10 +256,7 @@ impl Raft {
             self.events.push_back(RaftEvent::LeaderChanged { leader: from });
         }
         self.heartbeat_gap.on_message(term, now);
-        self.last_leader_contact = now;
-        self.is_leader_link_broken = false;
-        self.fast_retry_until = Time(0);
-        self.is_fresh = false;
+        self.election_timer.on_leader_contact(now);
         self.arm_election(now);
         true
     }
@@ -279,10 +269,10 @@ impl Raft {
             let is_granted = is_newer && is_log_up_to_date && !has_live_leader && !self.is_disk_hung(now);
             if is_granted {
                 // Let the candidate go first, so that slow disks do not cause split votes.
-                self.election_at = self.election_at.max(now + self.config.heartbeat);
+                self.election_timer.postpone(now + self.config.heartbeat);
                 // Of two simultaneous pre-candidates, the later in rank order withdraws, or they would split
                 // the vote.
-                if self.role == Role::PreCandidate && self.rank(from) < self.rank(self.config.node) {
+                if matches!(self.role, Role::PreCandidate) && self.rank(from) < self.rank(self.config.node) {
                     self.role = Role::Follower;
                     self.clear_votes();
                 }
@@ -352,8 +342,10 @@ impl Raft {
             return self.on_newer_term(term, now, fx);
         }
         let is_current = match vote_kind {
-            VoteKind::PreVote => self.role == Role::PreCandidate && term.0 == self.term.0 + 1,
-            VoteKind::Vote | VoteKind::Transfer => self.role == Role::Candidate && term == self.term,
+            VoteKind::PreVote => matches!(self.role, Role::PreCandidate) && term.0 == self.term.0 + 1,
+            VoteKind::Vote | VoteKind::Transfer => {
+                matches!(self.role, Role::Candidate { .. }) && term == self.term
+            }
         };
         if let (true, Some(peer_index)) = (is_current, self.find_peer(from)) {
             self.peers[peer_index].has_voted = true;
@@ -363,19 +355,20 @@ impl Raft {
 
     /// Campaigns immediately, without pre-vote, to complete a leadership transfer.
     pub(super) fn on_timeout_now(&mut self, from: NodeId, term: Term, now: Time, fx: &mut Effects) {
-        let is_from_leader = term == self.term && self.leader == Some(from) && self.role == Role::Follower;
+        let is_from_leader =
+            term == self.term && self.leader == Some(from) && matches!(self.role, Role::Follower);
         let is_eligible = self.stop.is_none() && self.may_campaign() && !self.lacks_state();
         if is_from_leader && is_eligible && !self.is_disk_hung(now) {
-            self.is_transfer_target = true;
-            self.campaign(now, fx);
+            self.campaign(VoteKind::Transfer, now, fx);
         }
     }
 
     /// Steps down if the leader has lost quorum, reaches it too slowly, or its disk is hung.
     pub(super) fn step_down_if_unhealthy(&mut self, now: Time, fx: &mut Effects) {
+        let Role::Leader(leadership) = &self.role else { return };
         if !self.has_quorum_contact(now) {
             self.step_down("no contact with a majority for an election timeout", now);
-        } else if self.leadership.rounds.pending_for(now) > self.config.election_max {
+        } else if leadership.rounds.pending_for(now) > self.config.election_max {
             // Behind a deep queue, responses keep arriving, but too late for keep-alives.
             self.step_down_with_successor(
                 "a round trip to a majority took longer than an election timeout",

@@ -9,7 +9,7 @@
 
 use lockstep_wire::{LogIndex, NodeId};
 
-use super::Raft;
+use super::{Raft, Role};
 use crate::{Effect, Effects, Report, Span, Time};
 
 /// Election timeouts without progress that count as a stall. Long enough for a normal failover.
@@ -47,12 +47,21 @@ impl Watchdog {
     }
 }
 
+/// The stalls of this replica itself. A leader tracks those of its followers in their progress.
+#[derive(Debug, Default)]
+pub(super) struct LocalStalls {
+    commit: Watchdog,
+    is_disk_stalled: bool,
+    /// When the leader's bulk lane last delivered bytes to this shard, for any cell.
+    bulk_received_at: Option<Time>,
+}
+
 impl Raft {
     /// Whether `stall` was detected in the last iteration.
     pub fn is_stalled(&self, stall: Stall) -> bool {
         match stall {
-            Stall::Commit => self.commit_watchdog.is_stalled,
-            Stall::Disk => self.is_disk_stalled,
+            Stall::Commit => self.stalls.commit.is_stalled,
+            Stall::Disk => self.stalls.is_disk_stalled,
             Stall::Member(node) => self.member_watchdog(node).is_some_and(|watchdog| watchdog.is_stalled),
         }
     }
@@ -60,7 +69,7 @@ impl Raft {
     /// Whether `node` is catching up over a slow link. A follower knows this only of itself.
     pub fn is_catching_up(&self, node: NodeId) -> bool {
         if node == self.config.node {
-            return self.commit_watchdog.is_catching_up;
+            return self.stalls.commit.is_catching_up;
         }
         self.member_watchdog(node).is_some_and(|watchdog| watchdog.is_catching_up)
     }
@@ -71,13 +80,13 @@ impl Raft {
     }
 
     pub(crate) fn on_bulk_progress(&mut self, at: Option<Time>) {
-        self.bulk_received_at = at;
+        self.stalls.bulk_received_at = at;
     }
 
     /// Whether the leader's entries or snapshots are arriving, and this follower can store them.
     pub(super) fn is_receiving(&self, now: Time) -> bool {
-        self.bulk_received_at.is_some_and(|at| now.since(at) <= self.stall_timeout())
-            && !self.is_disk_stalled
+        self.stalls.bulk_received_at.is_some_and(|at| now.since(at) <= self.stall_timeout())
+            && !self.stalls.is_disk_stalled
             && !self.is_low_on_space
     }
 
@@ -106,23 +115,21 @@ impl Raft {
                 (true, false) => fx.push(Effect::Report(Report::Recovered(stall))),
                 (false, false) | (true, true) => {}
             };
-        update(Stall::Disk, &mut self.is_disk_stalled, self.durability.is_hung(now, timeout));
-        let waited = self.commit_watchdog.observe(self.expects_commit(now).then_some(self.committed), now);
+        update(Stall::Disk, &mut self.stalls.is_disk_stalled, self.durability.is_hung(now, timeout));
+        let waited = self.stalls.commit.observe(self.expects_commit(now).then_some(self.committed), now);
         let lags_leader = !self.is_leader()
             && self.has_quorum_contact(now)
             && self.leader_commit.is_some_and(|(index, _)| index > self.committed);
         let is_receiving = lags_leader && self.is_receiving(now);
-        self.commit_watchdog.is_catching_up = waited > timeout && is_receiving;
-        update(Stall::Commit, &mut self.commit_watchdog.is_stalled, waited > timeout && !is_receiving);
-        if !self.is_leader() {
-            return;
-        }
+        self.stalls.commit.is_catching_up = waited > timeout && is_receiving;
+        update(Stall::Commit, &mut self.stalls.commit.is_stalled, waited > timeout && !is_receiving);
+        let Role::Leader(leadership) = &self.role else { return };
         for peer_index in 0..self.peers.len() {
             let is_reachable = self.is_reachable(self.peers[peer_index].node, now);
             let peer = &mut self.peers[peer_index];
             let matched = peer.progress.matched;
             let has_sent = peer.progress.awaits_acknowledgement()
-                || self.leadership.snapshot_transfer.is_some_and(|transfer| transfer.to() == peer.node);
+                || leadership.snapshot_transfer.is_some_and(|transfer| transfer.to() == peer.node);
             let is_receiving = is_reachable && has_sent && peer.progress.is_receiving;
             let watchdog = &mut peer.progress.watchdog;
             // Unreachable members are reported separately, but becoming unreachable is not a recovery.

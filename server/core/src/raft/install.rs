@@ -55,14 +55,18 @@ impl SnapshotTransfer {
 }
 
 impl Raft {
+    fn snapshot_transfer(&self) -> Option<SnapshotTransfer> {
+        self.role.leadership()?.snapshot_transfer
+    }
+
     /// Starts or advances a snapshot transfer to a follower that needs one.
     pub(super) fn send_snapshots(&mut self, now: Time, fx: &mut Effects) {
         self.end_overdue_snapshot_transfer(now);
-        if self.leadership.snapshot_transfer.is_none() {
+        if self.snapshot_transfer().is_none() {
             self.start_snapshot_transfer(now);
         }
         if let Some(transfer) =
-            self.leadership.snapshot_transfer.as_mut().filter(|transfer| transfer.can_send())
+            self.leadership_mut().snapshot_transfer.as_mut().filter(|transfer| transfer.can_send())
         {
             transfer.is_reading = true;
             let snapshot = transfer.snapshot;
@@ -74,7 +78,7 @@ impl Raft {
     /// Ends a transfer whose follower is silent, so that other followers are served first. It can resume
     /// later, but then resends its window. The timeout therefore grows with the window, and doubles each time.
     fn end_overdue_snapshot_transfer(&mut self, now: Time) {
-        let Some(transfer) = self.leadership.snapshot_transfer else { return };
+        let Some(transfer) = self.snapshot_transfer() else { return };
         let Some(peer_index) = self.find_peer(transfer.to) else {
             return self.cancel_snapshot_transfer(transfer.to);
         };
@@ -83,13 +87,13 @@ impl Raft {
         let factor = backoff.saturating_mul(transfer.window()).min(TIMEOUT_FACTOR_MAX);
         if now.since(transfer.last_contact) > Span(self.config.election_max.0 * u64::from(factor)) {
             *timeouts = timeouts.saturating_add(1);
-            self.leadership.snapshot_transfer = None;
+            self.leadership_mut().snapshot_transfer = None;
         }
     }
 
     fn start_snapshot_transfer(&mut self, now: Time) {
         let count = self.peers.len();
-        let cursor = self.leadership.snapshot_cursor;
+        let cursor = self.snapshot_cursor;
         let needs_snapshot = |peer_index: &usize| {
             let progress = &self.peers[*peer_index].progress;
             progress.waits_for_snapshot()
@@ -101,17 +105,16 @@ impl Raft {
             return;
         };
         let progress = &self.peers[peer_index].progress;
-        let kept = [self.snapshot, self.older_snapshot];
         let is_usable = |snapshot: &SnapshotId| {
-            kept.contains(&Some(*snapshot)) && snapshot.index >= progress.snapshot_index_min
+            self.snapshots.contains(*snapshot) && snapshot.index >= progress.snapshot_index_min
         };
         // Prefer the snapshot sent last, which the follower may have in part.
         let tried = progress.last_snapshot_sent.filter(is_usable);
-        match tried.or(self.snapshot.filter(is_usable)) {
+        match tried.or(self.snapshots.newest().filter(is_usable)) {
             Some(snapshot) => {
-                self.leadership.snapshot_cursor = peer_index + 1;
+                self.snapshot_cursor = peer_index + 1;
                 self.peers[peer_index].progress.last_snapshot_sent = Some(snapshot);
-                self.leadership.snapshot_transfer = Some(SnapshotTransfer {
+                self.leadership_mut().snapshot_transfer = Some(SnapshotTransfer {
                     to: self.peers[peer_index].node,
                     snapshot,
                     next: 0,
@@ -131,13 +134,15 @@ impl Raft {
     }
 
     pub(super) fn cancel_snapshot_transfer(&mut self, to: NodeId) {
-        self.leadership.snapshot_transfer =
-            self.leadership.snapshot_transfer.filter(|transfer| transfer.to != to);
+        if let Role::Leader(leadership) = &mut self.role {
+            leadership.snapshot_transfer.take_if(|transfer| transfer.to == to);
+        }
     }
 
     /// Sends a chunk that was read from disk.
     pub(super) fn send_chunk(&mut self, read: &SnapshotRead<'_>, now: Time, fx: &mut Effects) {
-        let Some(transfer) = self.leadership.snapshot_transfer.as_mut() else { return };
+        let Role::Leader(leadership) = &mut self.role else { return };
+        let Some(transfer) = &mut leadership.snapshot_transfer else { return };
         if !transfer.is_reading || transfer.snapshot != read.snapshot {
             return;
         }
@@ -147,7 +152,7 @@ impl Raft {
             return self.send_snapshots(now, fx);
         }
         let Some((bytes, is_last)) = read.found else {
-            self.leadership.snapshot_transfer = None;
+            leadership.snapshot_transfer = None;
             return;
         };
         transfer.next += 1;
@@ -163,20 +168,18 @@ impl Raft {
 
     /// The newest recorded snapshot that is not known to be corrupt.
     pub fn newest_snapshot(&self) -> Option<SnapshotId> {
-        self.snapshot
+        self.snapshots.newest()
     }
 
     /// The previous snapshot, which the next one will replace, and whether it is being sent to a follower.
     pub fn older_snapshot(&self) -> Option<(SnapshotId, bool)> {
-        let transfer = self.leadership.snapshot_transfer.as_ref().map(|transfer| transfer.snapshot);
-        self.older_snapshot.map(|older| (older, transfer == Some(older)))
+        let transfer = self.snapshot_transfer().map(|transfer| transfer.snapshot);
+        self.snapshots.older().map(|older| (older, transfer == Some(older)))
     }
 
     /// Stops using a snapshot that was replaced or is corrupt.
     pub fn forget_snapshot(&mut self, snapshot: SnapshotId) {
-        for kept in [&mut self.snapshot, &mut self.older_snapshot] {
-            *kept = kept.filter(|kept| *kept != snapshot);
-        }
+        self.snapshots.forget(snapshot);
     }
 
     pub(super) fn on_snapshot_reply(
@@ -188,16 +191,13 @@ impl Raft {
     ) {
         self.on_newer_term(reply.term, now, fx);
         let Some(peer_index) = self.find_peer(from) else { return };
-        if self.role != Role::Leader
-            || reply.term != self.term
-            || reply.snapshot.index > self.log.last_index()
-        {
+        let Role::Leader(leadership) = &mut self.role else { return };
+        if reply.term != self.term || reply.snapshot.index > self.log.last_index() {
             return;
         }
         let progress = &mut self.peers[peer_index].progress;
         progress.on_contact(now);
-        let transfer = self
-            .leadership
+        let transfer = leadership
             .snapshot_transfer
             .as_mut()
             .filter(|transfer| transfer.to == from && transfer.snapshot == reply.snapshot);
@@ -255,11 +255,11 @@ impl Raft {
         if !is_well_formed || !self.on_leader_contact(from, chunk.term, now, fx) {
             return false;
         }
-        let is_obsolete = match self.missing_snapshot {
+        let is_obsolete = match self.snapshots.missing() {
             Some(missing) => snapshot.index < missing.index,
             None => snapshot.index <= self.committed,
         };
-        if is_obsolete && self.missing_snapshot.is_none() {
+        if is_obsolete && !self.lacks_state() {
             self.send_snapshot_reply(snapshot, SnapshotOutcome::Installed, fx);
         }
         !is_obsolete
@@ -282,7 +282,7 @@ impl Raft {
         now: Time,
         fx: &mut Effects,
     ) {
-        assert!(self.role != Role::Leader, "a leader never installs a snapshot");
+        assert!(!self.is_leader(), "a leader never installs a snapshot");
         assert!(snapshot.index > self.applied, "the snapshot must be newer than the applied state");
         let SnapshotId { index, term } = snapshot;
         let matches = self.log.term_at(index) == Some(term);
@@ -294,7 +294,7 @@ impl Raft {
         self.commit_members(now);
         self.applied = index;
         self.verified = self.verified.max(index);
-        self.missing_snapshot = None;
+        self.snapshots.on_state_installed();
         let append = if matches {
             self.durability.append(now)
         } else {
@@ -327,24 +327,18 @@ impl Raft {
     }
 
     fn append_snapshot_record(&mut self, append: crate::AppendId, snapshot: SnapshotId, fx: &mut Effects) {
-        self.snapshot_record_index = snapshot.index;
+        self.snapshots.on_record_appended(snapshot);
         let head = RecordHead { kind: RecordKind::Snapshot, term: snapshot.term, index: snapshot.index };
         fx.append(append, head, |_| {});
     }
 
     pub(super) fn on_snapshot_recorded(&mut self, snapshot: SnapshotId) {
-        self.keep_snapshot(snapshot);
+        self.snapshots.on_record_durable(snapshot);
         self.events.push_back(RaftEvent::SnapshotTaken(snapshot));
     }
 
-    fn keep_snapshot(&mut self, snapshot: SnapshotId) {
-        if self.snapshot != Some(snapshot) {
-            self.older_snapshot = self.snapshot.replace(snapshot);
-        }
-    }
-
     pub(super) fn on_installed(&mut self, snapshot: SnapshotId, fx: &mut Effects) {
-        self.keep_snapshot(snapshot);
+        self.snapshots.on_record_durable(snapshot);
         self.events.push_back(RaftEvent::SnapshotInstalled(snapshot));
         self.is_ack_due = true;
         self.send_snapshot_reply(snapshot, SnapshotOutcome::Installed, fx);
@@ -354,25 +348,19 @@ impl Raft {
     pub fn next_snapshot(&self) -> Option<SnapshotId> {
         let index = self.applied;
         let term = self.log.term_at(index)?;
-        let newest = self.snapshot.map_or(LogIndex(0), |snapshot| snapshot.index);
-        // Snapshot records never go backwards, even if the latest names a corrupt snapshot.
-        (index > newest && index >= self.snapshot_record_index).then_some(SnapshotId { index, term })
+        self.snapshots.may_record(index).then_some(SnapshotId { index, term })
     }
 
     /// If the local snapshot is corrupt, periodically requests one from the leader.
     pub(super) fn request_missing_snapshot(&mut self, now: Time, fx: &mut Effects) {
-        let Some(missing) =
-            self.missing_snapshot.filter(|_| now >= self.snapshot_requested_at + self.config.election_max)
-        else {
-            return;
-        };
-        self.snapshot_requested_at = now;
-        self.send_snapshot_reply(missing, SnapshotOutcome::Missing, fx);
+        if let Some(missing) = self.snapshots.poll_request(self.config.election_max, now) {
+            self.send_snapshot_reply(missing, SnapshotOutcome::Missing, fx);
+        }
     }
 
     /// Warns that the state is lost and there is no leader to resend it.
     pub(super) fn report_missing_snapshot(&self, fx: &mut Effects) {
-        let Some(missing) = self.missing_snapshot else { return };
+        let Some(missing) = self.snapshots.missing() else { return };
         let cell = self.config.cell;
         let node = self.config.node;
         let reason = format!(
@@ -385,6 +373,6 @@ impl Raft {
 
     /// Whether the state machine was lost. Such a node must not become leader.
     pub(super) fn lacks_state(&self) -> bool {
-        self.missing_snapshot.is_some()
+        self.snapshots.missing().is_some()
     }
 }

@@ -8,7 +8,7 @@
 
 use lockstep_wire::entry::Command;
 use lockstep_wire::mutant;
-use lockstep_wire::peer::PeerMessage;
+use lockstep_wire::peer::{PeerMessage, PeerRejection};
 use lockstep_wire::{BootstrapId, Incarnation, LogIndex, MemberChange, Members, NodeId, Quarantine};
 
 use super::{Peer, Raft, RaftEvent, Role};
@@ -52,8 +52,16 @@ impl Raft {
             .memberships
             .iter()
             .find_map(|membership| membership.get(node).filter(|member| member.is_voter));
-        let own = || self.memberships.current().get(node).filter(|_| self.role == Role::Leader);
+        let own = || self.memberships.current().get(node).filter(|_| self.is_leader());
         voter.or_else(own).or_else(|| self.memberships.committed().get(node)).map(|member| member.incarnation)
+    }
+
+    /// Repeats the handshakes that this node rejected as the leader, because those rejections may rest on an
+    /// uncommitted membership.
+    pub(super) fn forget_incarnation_mismatches(&mut self) {
+        for peer in &mut self.peers {
+            peer.rejection.take_if(|rejection| *rejection == PeerRejection::IncarnationMismatch);
+        }
     }
 
     /// All peers: members, nodes whose removal is uncommitted, and guests.
@@ -153,7 +161,7 @@ impl Raft {
     pub fn is_reachable(&self, node: NodeId, now: Time) -> bool {
         let has_recent_contact = |peer_index: usize| {
             let peer = &self.peers[peer_index];
-            self.role != Role::Leader
+            !self.is_leader()
                 || (peer.progress.has_responded
                     && peer.quarantine.is_none()
                     && !self.is_unresponsive(peer, now))
@@ -172,7 +180,7 @@ impl Raft {
             let membership = Membership::from_wire(&members);
             self.memberships.push(index, membership);
             self.on_members_changed(now);
-            if self.role == Role::Leader {
+            if self.is_leader() {
                 mutant!(RemovalNoticeBeforeCommit, { self.are_removal_notices_due = true });
                 // A ReadIndex round may have been waiting only for the removed voter.
                 self.confirm_rounds();
@@ -238,10 +246,10 @@ impl Raft {
             }
             self.peers.push(peer);
         }
-        self.leadership.snapshot_transfer = self
-            .leadership
-            .snapshot_transfer
-            .filter(|installing| self.memberships.current().get(installing.to()).is_some());
+        if let Role::Leader(leadership) = &mut self.role {
+            let membership = self.memberships.current();
+            leadership.snapshot_transfer.take_if(|transfer| membership.get(transfer.to()).is_none());
+        }
         self.events.push_back(RaftEvent::MembersChanged);
     }
 
@@ -284,7 +292,7 @@ impl Raft {
 
     pub(super) fn is_removal_committed(&self, node: NodeId) -> bool {
         mutant!(RemovalNoticeBeforeCommit, {
-            if self.role == Role::Leader {
+            if self.is_leader() {
                 return self.memberships.current().has_removed(node);
             }
         });
@@ -302,7 +310,7 @@ impl Raft {
             self.is_removed = true;
             // Do not redirect clients to a leader that may since have left.
             self.leader = None;
-            self.election_at = Time::NEVER;
+            self.election_timer.disarm();
             self.events.push_back(RaftEvent::Removed);
         }
     }
@@ -339,9 +347,6 @@ impl Raft {
     }
 
     pub(super) fn may_campaign(&self) -> bool {
-        !self.is_removed
-            && self.quarantine.is_none()
-            && self.is_voter(self.config.node)
-            && self.role != Role::Leader
+        !self.is_removed && self.quarantine.is_none() && self.is_voter(self.config.node) && !self.is_leader()
     }
 }

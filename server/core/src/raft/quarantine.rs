@@ -11,7 +11,28 @@ use super::Raft;
 use crate::{Effect, Effects, Lane, Report, Span, Time};
 
 /// Minimum interval between the hard states that only record the commit index.
-pub(super) const COMMIT_STORE_INTERVAL: Span = Span::from_ms(1_000);
+const COMMIT_STORE_INTERVAL: Span = Span::from_ms(1_000);
+
+/// The commit index in the hard state. It only serves to detect conflicts.
+#[derive(Debug)]
+pub(super) struct StoredCommit {
+    index: LogIndex,
+    due_at: Time,
+}
+
+impl StoredCommit {
+    pub(super) fn new(index: LogIndex, now: Time) -> StoredCommit {
+        StoredCommit { index, due_at: now + COMMIT_STORE_INTERVAL }
+    }
+
+    pub(super) fn index(&self) -> LogIndex {
+        self.index
+    }
+
+    fn is_outdated(&self, committed: LogIndex, now: Time) -> bool {
+        now >= self.due_at && committed > self.index
+    }
+}
 
 impl Raft {
     /// Why this replica is quarantined, if it is.
@@ -22,7 +43,7 @@ impl Raft {
     /// Whether a leader whose log has `term` at `index` lacks one of this replica's committed entries. The
     /// leader's term must not be stale, so that Leader Completeness applies.
     pub(super) fn contradicts_commit(&self, index: LogIndex, term: Term) -> bool {
-        let committed = self.committed.max(self.stored_commit);
+        let committed = self.committed.max(self.stored_commit.index);
         let committed_term = self.log.term_at(committed);
         // Terms never decrease along a log, which bounds those of later and of compacted entries.
         if index > committed {
@@ -144,9 +165,8 @@ impl Raft {
     pub(super) fn store_commit_if_due(&mut self, now: Time, fx: &mut Effects) {
         let committed = self.committed.min(self.durability.durable_index());
         let may_write = !self.is_low_on_space && !self.is_removed && self.stop.is_none();
-        if now >= self.store_commit_at && committed > self.stored_commit && may_write {
-            self.store_commit_at = now + COMMIT_STORE_INTERVAL;
-            self.stored_commit = committed;
+        if may_write && self.stored_commit.is_outdated(committed, now) {
+            self.stored_commit = StoredCommit::new(committed, now);
             let append = self.durability.append(now);
             self.write_hard_state(append, fx);
         }

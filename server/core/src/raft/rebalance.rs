@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use lockstep_wire::peer::Candidacy;
 
 use super::membership::LAG_MAX;
-use super::{Peer, Raft};
+use super::{Peer, Raft, Role};
 use crate::{Effect, Effects, Report, Span, Time};
 
 /// How many failures can double the rebalance delay.
@@ -69,22 +69,23 @@ impl Raft {
     pub(super) fn maybe_rebalance(&mut self, now: Time, fx: &mut Effects) {
         self.track_health(now);
         let delay = self.config.rebalance_delay;
-        if !self.leadership.is_serving
+        let is_unsettled = !self.is_serving()
             || self.is_transferring()
             || self.is_membership_changing()
-            || self.stop.is_some()
-        {
-            self.leadership.rebalance_at = now + delay;
+            || self.stop.is_some();
+        let Role::Leader(leadership) = &mut self.role else { return };
+        if is_unsettled {
+            leadership.rebalance_at = now + delay;
         }
-        if delay == Span(0) || now < self.leadership.rebalance_at {
+        if delay == Span(0) || now < leadership.rebalance_at {
             return;
         }
-        self.leadership.rebalance_at = now + self.config.heartbeat;
+        leadership.rebalance_at = now + self.config.heartbeat;
         if let Some(to) = self.rebalance_target(now).map(|peer| peer.node)
             && self.transfer(to, now, fx)
         {
             // If this attempt fails, wait the full delay again.
-            self.leadership.rebalance_at = now + delay;
+            self.leadership_mut().rebalance_at = now + delay;
             fx.push(Effect::Report(Report::Rebalancing { to }));
         }
     }

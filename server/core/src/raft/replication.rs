@@ -10,7 +10,7 @@ use std::ops::Range;
 use lockstep_wire::limit::{APPEND_BYTES_MAX, MEMBERS_MAX};
 use lockstep_wire::mutant;
 use lockstep_wire::peer::{
-    Append, AppendOutcome, Candidacy, EntryRow, Heartbeat, HeartbeatKind, PeerMessage, PeerRejection,
+    Append, AppendOutcome, Candidacy, EntryRow, Heartbeat, HeartbeatKind, PeerMessage,
 };
 use lockstep_wire::{DecodeError, FeatureLevel, LogIndex, Members, NodeId, RoundId, Rows, Term};
 
@@ -31,52 +31,28 @@ struct EncodedAppend {
 }
 
 impl Raft {
+    /// Probes the followers, and appends a new leader's no-op entry.
     pub(super) fn start_leading(&mut self, now: Time, fx: &mut Effects) {
         let last = self.log.last_index();
         for peer in &mut self.peers {
             peer.progress.reset(last, now);
         }
-        self.leadership.rounds = super::Rounds::new(self.config.round_interval);
-        self.leadership.transfer = None;
-        self.leadership.snapshot_transfer = None;
-        self.leadership.is_serving = false;
-        self.leadership.rebalance_at = now + self.config.rebalance_delay;
-        self.leadership.commit_progress_at = now;
-        self.delay_low_space_transfer(now);
         let noop = std::mem::take(&mut self.config.noop_payload);
-        self.leadership.noop_index = self.append_as_leader(now, fx, |out| out.extend_from_slice(&noop));
+        self.append_as_leader(now, fx, |out| out.extend_from_slice(&noop));
         self.config.noop_payload = noop;
         self.send_heartbeats(now, fx);
     }
 
-    pub(super) fn stop_leading(&mut self) {
-        self.leadership.transfer = None;
-        self.leadership.snapshot_transfer = None;
-        self.leadership.is_serving = false;
-        // These rejections may rest on an uncommitted membership, so redo the handshakes.
-        for peer in
-            self.peers.iter_mut().filter(|peer| peer.rejection == Some(PeerRejection::IncarnationMismatch))
-        {
-            peer.rejection = None;
-        }
-    }
-
     pub(super) fn tick_leader(&mut self, now: Time, fx: &mut Effects) {
         self.step_down_if_unhealthy(now, fx);
-        if self.role != Role::Leader {
-            return;
-        }
-        self.tick_transfer(now);
+        let Role::Leader(leadership) = &mut self.role else { return };
+        leadership.abort_overdue_transfer(now);
         self.transfer_if_low_on_space(now, fx);
         self.maybe_rebalance(now, fx);
         self.begin_round_if_due(now, fx);
-        if now >= self.leadership.heartbeat_at {
+        if self.role.leadership().is_some_and(|leadership| now >= leadership.heartbeat_at) {
             self.send_heartbeats(now, fx);
         }
-    }
-
-    pub(super) fn leader_deadline(&self) -> Time {
-        self.leadership.heartbeat_at.min(self.leadership.rounds.due_at()).min(self.transfer_deadline())
     }
 
     /// The configured interval, shortened if a linked node's election timeout requires it. This allows timing
@@ -91,7 +67,7 @@ impl Raft {
 
     /// The leader's commit index as last known here, and when it was learned.
     pub fn leader_commit(&self, now: Time) -> Option<(LogIndex, Time)> {
-        if self.role == Role::Leader && self.has_quorum_contact(now) {
+        if self.is_leader() && self.has_quorum_contact(now) {
             self.commit_in_term().map(|index| (index, now))
         } else {
             self.leader_commit
@@ -100,14 +76,16 @@ impl Raft {
 
     /// A leader's commit index, once it covers everything that earlier leaders committed.
     fn commit_in_term(&self) -> Option<LogIndex> {
-        (self.committed >= self.leadership.noop_index).then_some(self.committed)
+        (self.committed >= self.role.leadership()?.noop_index).then_some(self.committed)
     }
 
     fn send_heartbeats(&mut self, now: Time, fx: &mut Effects) {
-        self.leadership.heartbeat_at = now + self.heartbeat_interval();
+        let interval = self.heartbeat_interval();
+        let Role::Leader(leadership) = &mut self.role else { return };
+        leadership.heartbeat_at = now + interval;
         let cell = self.config.cell;
         let term = self.term;
-        let round = self.leadership.rounds.started();
+        let round = leadership.rounds.started();
         for peer_index in (0..self.peers.len()).filter(|peer_index| self.replicates_to(*peer_index)) {
             let peer = &self.peers[peer_index];
             let committed = self.committed.min(peer.progress.matched);
@@ -128,25 +106,29 @@ impl Raft {
     }
 
     pub(super) fn begin_round_if_due(&mut self, now: Time, fx: &mut Effects) {
-        if self.leadership.rounds.due_at() <= now {
-            self.leadership.rounds.begin(now);
+        if let Role::Leader(leadership) = &mut self.role
+            && leadership.rounds.due_at() <= now
+        {
+            leadership.rounds.begin(now);
             self.send_heartbeats(now, fx);
             self.confirm_rounds();
         }
     }
 
     pub(super) fn confirm_rounds(&mut self) {
-        let own = self.leadership.rounds.started();
+        let Role::Leader(leadership) = &self.role else { return };
+        let own = leadership.rounds.started();
         let acked = self.quorum_value(own, |peer| peer.progress.acked_round);
-        self.leadership.rounds.on_quorum_ack(acked);
+        self.leadership_mut().rounds.on_quorum_ack(acked);
         self.announce_rounds();
     }
 
     /// Emits confirmed rounds, but only once all entries of earlier terms are applied.
     pub(super) fn announce_rounds(&mut self) {
-        let is_serving = self.leadership.is_serving;
+        let Role::Leader(leadership) = &mut self.role else { return };
+        let is_serving = leadership.is_serving;
         mutant!(ServeBeforeNoop, is_serving = true);
-        if is_serving && let Some(round) = self.leadership.rounds.announce() {
+        if is_serving && let Some(round) = leadership.rounds.announce() {
             self.events.push_back(RaftEvent::RoundConfirmed(round));
         }
     }
@@ -219,10 +201,8 @@ impl Raft {
 
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, heartbeat: Heartbeat, now: Time) {
         let Some(peer_index) = self.find_peer(from) else { return };
-        if self.role != Role::Leader
-            || heartbeat.term != self.term
-            || heartbeat.round > self.leadership.rounds.started()
-        {
+        let Role::Leader(leadership) = &self.role else { return };
+        if heartbeat.term != self.term || heartbeat.round > leadership.rounds.started() {
             return;
         }
         // The node may have been restarted with the correct directory.
@@ -244,7 +224,7 @@ impl Raft {
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> LogIndex {
         if self.committed == self.log.last_index() {
-            self.leadership.commit_progress_at = now;
+            self.leadership_mut().commit_progress_at = now;
         }
         let index = self.log.append(self.term, payload);
         self.record_entry(index, self.term, now, fx);
@@ -371,7 +351,7 @@ impl Raft {
             index = index.next();
         }
         let prev_index = read.first.prev();
-        if self.role != Role::Leader || self.log.term_at(prev_index).is_none() {
+        if !self.is_leader() || self.log.term_at(prev_index).is_none() {
             return;
         }
         let is_compacted = read.entries.is_none();
@@ -499,7 +479,7 @@ impl Raft {
     ) {
         self.on_newer_term(term, now, fx);
         let Some(peer_index) = self.find_peer(from) else { return };
-        if self.role != Role::Leader || term != self.term {
+        if !self.is_leader() || term != self.term {
             return;
         }
         self.peers[peer_index].progress.on_contact(now);
@@ -530,7 +510,7 @@ impl Raft {
         mutant!(CommitOlderTerm, is_current_term = true);
         if index > self.committed && is_current_term {
             self.committed = index;
-            self.leadership.commit_progress_at = now;
+            self.leadership_mut().commit_progress_at = now;
             self.commit_members(now);
         }
     }

@@ -7,7 +7,7 @@
 
 use lockstep_wire::NodeId;
 
-use super::{Peer, Raft};
+use super::{Peer, Raft, Role};
 use crate::{Effects, Span, Time};
 
 /// Election timeouts between transfer attempts of a leader that is low on space.
@@ -46,16 +46,11 @@ impl Raft {
         self.voters().filter(move |peer| !self.is_unresponsive(peer, now) && !peer.progress.is_low_on_space)
     }
 
-    /// Gives followers time to report their disk space to a new leader.
-    pub(super) fn delay_low_space_transfer(&mut self, now: Time) {
-        self.leadership.low_space_transfer_at = now + self.config.election_max;
-    }
-
     /// Transfers leadership if this leader is low on space and a majority is not, so that one full disk
     /// cannot block the cell. A leader that declines leadership transfers it to a member that does not.
     pub(super) fn transfer_if_low_on_space(&mut self, now: Time, fx: &mut Effects) {
-        let is_due =
-            self.leadership.is_serving && now >= self.leadership.low_space_transfer_at && self.stop.is_none();
+        let Role::Leader(leadership) = &self.role else { return };
+        let is_due = leadership.is_serving && now >= leadership.low_space_transfer_at && self.stop.is_none();
         let is_unfit = if self.is_low_on_space {
             self.peers_with_space(now).count() >= self.majority()
         } else {
@@ -70,7 +65,7 @@ impl Raft {
             .max_by_key(|peer| (!peer.progress.declines_leadership, self.successor_key(peer, now)));
         if let Some(node) = successor.map(|peer| peer.node) {
             let retry_delay = Span(self.config.election_max.0 * TRANSFER_RETRY_TIMEOUTS);
-            self.leadership.low_space_transfer_at = now + retry_delay;
+            self.leadership_mut().low_space_transfer_at = now + retry_delay;
             self.transfer(node, now, fx);
         }
     }

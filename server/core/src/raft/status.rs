@@ -6,29 +6,31 @@ use super::{Raft, Role};
 use crate::{Span, Time};
 
 impl Raft {
-    /// The latest confirmed and the latest started ReadIndex round.
-    pub fn rounds(&self) -> (RoundId, RoundId) {
-        (self.leadership.rounds.confirmed(), self.leadership.rounds.started())
+    /// The latest confirmed and the latest started ReadIndex round, or `None` if this node is not the leader.
+    pub fn rounds(&self) -> Option<(RoundId, RoundId)> {
+        let rounds = &self.role.leadership()?.rounds;
+        Some((rounds.confirmed(), rounds.started()))
     }
 
     /// Whether this node is the leader.
     pub fn is_leader(&self) -> bool {
-        self.role == Role::Leader
+        matches!(self.role, Role::Leader(_))
     }
 
     /// Whether this node is the leader and has applied its no-op entry.
     pub fn is_serving(&self) -> bool {
-        self.role == Role::Leader && self.leadership.is_serving
+        self.role.leadership().is_some_and(|leadership| leadership.is_serving)
     }
 
     /// Whether a leadership transfer is in progress, which blocks proposals.
     pub fn is_transferring(&self) -> bool {
-        self.leadership.transfer.is_some()
+        self.role.leadership().is_some_and(|leadership| leadership.transfer.is_some())
     }
 
     /// Whether `TimeoutNow` was sent to the transfer target.
     pub fn has_sent_timeout_now(&self) -> bool {
-        self.leadership.transfer.is_some_and(|transfer| transfer.is_timeout_now_sent())
+        let transfer = self.role.leadership().and_then(|leadership| leadership.transfer);
+        transfer.is_some_and(|transfer| transfer.is_timeout_now_sent())
     }
 
     /// The current leader, if known.
@@ -71,15 +73,15 @@ impl Raft {
             Role::Follower if !self.is_voter(self.config.node) => "learner",
             Role::Follower => "follower",
             Role::PreCandidate => "pre-candidate",
-            Role::Candidate => "candidate",
-            Role::Leader => "leader",
+            Role::Candidate { .. } => "candidate",
+            Role::Leader(_) => "leader",
         }
     }
 
     /// A follower's match index, or `None` if this node is not the leader.
     pub fn progress(&self, peer: NodeId) -> Option<LogIndex> {
         let peer_index = self.find_peer(peer)?;
-        (self.role == Role::Leader).then(|| self.peers[peer_index].progress.matched)
+        self.is_leader().then(|| self.peers[peer_index].progress.matched)
     }
 
     /// Whether Raft messages from this peer are processed: the cell is bootstrapped and the peer's hello was
@@ -92,8 +94,9 @@ impl Raft {
     /// Whether a leader had contact with a majority, or a follower with its leader, within an election
     /// timeout.
     pub fn has_quorum_contact(&self, now: Time) -> bool {
-        if self.role != Role::Leader {
-            return self.leader.is_some() && now.since(self.last_leader_contact) <= self.config.election_max;
+        if !self.is_leader() {
+            return self.leader.is_some()
+                && self.election_timer.leader_silence(now) <= self.config.election_max;
         }
         self.voters().filter(|peer| !self.is_unresponsive(peer, now)).count() + 1 >= self.majority()
     }
@@ -105,8 +108,8 @@ impl Raft {
 
     /// Whether this leader has pending entries and has committed none for an election timeout.
     pub fn is_commit_stalled(&self, now: Time) -> bool {
-        self.role == Role::Leader
-            && self.log.last_index() > self.committed
-            && now.since(self.leadership.commit_progress_at) > self.config.election_max
+        let Role::Leader(leadership) = &self.role else { return false };
+        self.log.last_index() > self.committed
+            && now.since(leadership.commit_progress_at) > self.config.election_max
     }
 }

@@ -13,12 +13,12 @@ impl Raft {
     /// Whether this node expects to learn of a new leader soon. Not if it is cut off or about to exit, since
     /// a client is then better served by another member.
     pub fn awaits_leader(&self, now: Time) -> bool {
-        if self.role == Role::Leader {
+        if self.is_leader() {
             return self.is_transferring();
         }
         let is_leader_lost = self.leader.is_none()
-            || self.is_leader_link_broken
-            || now.since(self.last_leader_contact).0 > HEARTBEATS_MISSED_MAX * self.config.heartbeat.0;
+            || self.election_timer.is_leader_link_broken()
+            || self.election_timer.leader_silence(now).0 > HEARTBEATS_MISSED_MAX * self.config.heartbeat.0;
         let is_running =
             self.is_bootstrapped() && !self.is_removed && self.quarantine.is_none() && self.stop.is_none();
         let is_connected = |node: &NodeId| {
@@ -38,26 +38,28 @@ impl Raft {
 
     /// Whether this node leads, and has not heard from `node` for the maximum election timeout.
     pub fn is_follower_silent(&self, node: NodeId, now: Time) -> bool {
-        self.role == Role::Leader
+        self.is_leader()
             && self.find_peer(node).is_none_or(|index| self.is_unresponsive(&self.peers[index], now))
     }
 
     /// Whether this node has been without a leader for longer than an election should take. Its cell may then
     /// have moved to nodes that it does not know.
     pub fn is_leaderless(&self, now: Time) -> bool {
-        self.role != Role::Leader
+        !self.is_leader()
             && (self.is_bootstrapped() || self.config.is_joining)
-            && now.since(self.last_leader_contact) > self.config.election_max
+            && self.election_timer.leader_silence(now) > self.config.election_max
     }
 
     /// The other node that is about to lead: the transfer target, or the candidate that this node voted for.
     pub fn expected_leader(&self) -> Option<NodeId> {
-        match self.role {
-            Role::Leader => self.leadership.transfer.map(|transfer| transfer.to),
-            Role::Follower if self.leader.is_none() && !self.is_fresh && self.quarantine.is_none() => {
+        match &self.role {
+            Role::Leader(leadership) => leadership.transfer.map(|transfer| transfer.to),
+            Role::Follower
+                if self.leader.is_none() && !self.election_timer.is_fresh() && self.quarantine.is_none() =>
+            {
                 self.vote.filter(|node| *node != self.config.node)
             }
-            Role::Follower | Role::PreCandidate | Role::Candidate => None,
+            Role::Follower | Role::PreCandidate | Role::Candidate { .. } => None,
         }
     }
 }

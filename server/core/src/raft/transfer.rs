@@ -15,7 +15,7 @@ use crate::{Effect, Effects, Lane, Time};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
     pub(super) to: NodeId,
-    deadline: Time,
+    pub(super) deadline: Time,
     is_timeout_now_sent: bool,
 }
 
@@ -36,12 +36,12 @@ impl Raft {
     /// Starts a transfer. Returns `false` if this node is not the leader, a transfer is in progress, or `to`
     /// is stalled or not a reachable voter.
     pub fn transfer(&mut self, to: NodeId, now: Time, fx: &mut Effects) -> bool {
-        let is_possible = self.role == Role::Leader
-            && self.leadership.transfer.is_none()
+        let is_possible = self.is_leader()
+            && !self.is_transferring()
             && self.find_peer(to).is_some_and(|peer_index| self.can_transfer_to(peer_index, now));
         if is_possible {
             let deadline = now + self.config.election_max;
-            self.leadership.transfer = Some(Transfer { to, deadline, is_timeout_now_sent: false });
+            self.leadership_mut().transfer = Some(Transfer { to, deadline, is_timeout_now_sent: false });
             self.maybe_send_timeout_now(fx);
         }
         is_possible
@@ -53,9 +53,9 @@ impl Raft {
             return;
         }
         self.stop = Some(Stop { deadline: now + self.config.election_max, is_done: false });
-        self.election_at = Time::NEVER;
-        if self.role == Role::Leader {
-            self.leadership.transfer = None;
+        self.election_timer.disarm();
+        if let Role::Leader(leadership) = &mut self.role {
+            leadership.transfer = None;
             match self.successor(now) {
                 Some(node) => {
                     self.transfer(node, now, fx);
@@ -124,25 +124,16 @@ impl Raft {
 
     /// Sends `TimeoutNow` once the target has the whole log.
     pub(super) fn maybe_send_timeout_now(&mut self, fx: &mut Effects) {
-        let Some(transfer) = self.leadership.transfer.filter(|transfer| !transfer.is_timeout_now_sent) else {
+        let Role::Leader(leadership) = &self.role else { return };
+        let Some(transfer) = leadership.transfer.filter(|transfer| !transfer.is_timeout_now_sent) else {
             return;
         };
         let Some(peer_index) = self.find_peer(transfer.to) else { return };
         if self.peers[peer_index].progress.matched == self.log.last_index() {
             let message = PeerMessage::TimeoutNow { term: self.term };
             fx.send(transfer.to, Lane::Control, self.config.cell, &message);
-            self.leadership.transfer = Some(Transfer { is_timeout_now_sent: true, ..transfer });
+            self.leadership_mut().transfer = Some(Transfer { is_timeout_now_sent: true, ..transfer });
         }
-    }
-
-    pub(super) fn tick_transfer(&mut self, now: Time) {
-        if self.leadership.transfer.is_some_and(|transfer| now >= transfer.deadline) {
-            self.leadership.transfer = None;
-        }
-    }
-
-    pub(super) fn transfer_deadline(&self) -> Time {
-        self.leadership.transfer.map_or(Time::NEVER, |transfer| transfer.deadline)
     }
 
     /// Completes the shutdown once this node is not the leader and has no deferred actions, or at the
@@ -151,7 +142,7 @@ impl Raft {
         let Some(stop) = self.stop.filter(|stop| !stop.is_done) else { return };
         if now >= stop.deadline {
             self.step_down("this node is shutting down", now);
-        } else if self.role == Role::Leader || self.durability.has_deferred() {
+        } else if self.is_leader() || self.durability.has_deferred() {
             return;
         }
         self.stop = Some(Stop { is_done: true, ..stop });

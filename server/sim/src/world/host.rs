@@ -513,6 +513,14 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
         let node = self.host_state.node;
         let incarnation = self.host_state.incarnation;
         self.env.checkers.on_stepped(id, node, before, cell, mirror);
+        // A mutant must be found by its effects, or it would say nothing about the oracles.
+        if !lockstep_wire::mutant::ENABLED
+            && let Err(invariant) = cell.raft().check_invariants()
+        {
+            self.env
+                .checkers
+                .record(violated(invariant, format!("the Raft state of cell {id} on node {node}")));
+        }
         let term = cell.raft().term();
         if cell.raft().is_leader() && self.host_state.led_terms.insert(id, term) != Some(term) {
             self.env.checkers.on_leading(id, (node, incarnation), cell, mirror);

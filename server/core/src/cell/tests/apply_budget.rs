@@ -67,7 +67,7 @@ fn read_waits_until_read_index_is_applied() {
     let reader = harness.connect(leader);
     harness.submit(reader, Request::GetLock { name: &name(50) });
     harness.keep_alive(connection, session);
-    let (confirmed, begun) = harness.cell(leader).raft().rounds();
+    let (confirmed, begun) = harness.cell(leader).raft().rounds().unwrap();
     assert_eq!(confirmed, begun, "the round of the read is confirmed");
     assert!(harness.cell(leader).applied() < committed);
     assert!(harness.take_replies(reader).is_empty(), "no reply until the backlog is applied");

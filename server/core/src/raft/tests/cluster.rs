@@ -434,6 +434,7 @@ impl Cluster {
         self.apply_committed(node, &mut raft);
         raft.on_end_of_iteration(now, &mut fx);
         self.apply_committed(node, &mut raft);
+        assert_eq!(raft.check_invariants(), Ok(()), "node {node}");
         self.member(node.0).raft = Some(raft);
         for effect in fx.list() {
             self.execute(node, effect, fx.bytes());

@@ -114,7 +114,7 @@ fn simultaneous_timeouts_do_not_split_the_vote() {
         let at = cluster.now + Span::from_ms(600);
         cluster.run_for(Span::from_ms(1));
         for member in cluster.members.iter_mut().filter(|member| member.node != leader) {
-            member.raft.as_mut().unwrap().election_at = at + Span(cluster.rng.below(150_000));
+            member.raft.as_mut().unwrap().election_timer.arm_at(at + Span(cluster.rng.below(150_000)));
         }
         cluster.run_until_replaced(leader, Span::from_ms(610));
     }
@@ -139,7 +139,7 @@ fn isolated_leader_is_always_replaced() {
         let at = cluster.now + Span::from_ms(600);
         for member in cluster.members.iter_mut().filter(|member| member.node != leader) {
             let offset = Span(cluster.rng.below(500_000));
-            member.raft.as_mut().unwrap().election_at = at + offset;
+            member.raft.as_mut().unwrap().election_timer.arm_at(at + offset);
         }
         cluster.run_until_replaced(leader, Span::from_ms(10_000));
     }
@@ -221,9 +221,18 @@ fn vote_is_durable_before_it_is_sent() {
         cluster.isolate(leader);
         cluster.member(followers[1].0).disk_delay = Span::from_ms(1);
         let term = cluster.raft(followers[0].0).term();
-        cluster.members[usize::from(followers[0].0) - 1].raft.as_mut().unwrap().election_at =
-            cluster.now + Span::from_ms(700);
-        cluster.members[usize::from(followers[1].0) - 1].raft.as_mut().unwrap().election_at = Time::NEVER;
+        cluster.members[usize::from(followers[0].0) - 1]
+            .raft
+            .as_mut()
+            .unwrap()
+            .election_timer
+            .arm_at(cluster.now + Span::from_ms(700));
+        cluster.members[usize::from(followers[1].0) - 1]
+            .raft
+            .as_mut()
+            .unwrap()
+            .election_timer
+            .arm_at(Time::NEVER);
         cluster.run_until(Span::from_ms(3_000), "no candidate", |cluster| {
             cluster.raft(followers[0].0).term() > term
         });

@@ -111,7 +111,7 @@ fn replacement_entries_are_acknowledged_only_when_durable() {
         }
     }
     let now = cluster.now;
-    cluster.members[usize::from(followers[0].0) - 1].raft.as_mut().unwrap().election_at = now;
+    cluster.members[usize::from(followers[0].0) - 1].raft.as_mut().unwrap().election_timer.arm_at(now);
     cluster.begin_trace();
     cluster.run_for(Span::from_ms(2_000));
     let trace = cluster.end_trace();
@@ -323,7 +323,7 @@ fn heartbeat_adapts_to_shortest_election_timeout() {
             .step(leader, |raft, now, fx| {
                 raft.on_link_down(node, false, now);
                 raft.on_link_up(node, election_timeout, now, fx);
-                raft.leadership.heartbeat_at.since(now)
+                raft.leadership_mut().heartbeat_at.since(now)
             })
             .expect("the leader runs")
     };

@@ -149,3 +149,11 @@ fn heal_and_check_progress(cluster: &mut Cluster, seed: u64) {
     }
     cluster.check_logs_match();
 }
+
+#[test]
+fn invariants_detect_a_commit_index_beyond_the_log() {
+    let mut cluster = Cluster::serving(3, 1);
+    let raft = cluster.members[0].raft.as_mut().unwrap();
+    raft.committed = raft.last_index().next();
+    assert_eq!(raft.check_invariants(), Err("the commit index is within the log"));
+}
