@@ -73,6 +73,13 @@ pub use status::{CacheBytes, MemoryUse, WalLatency};
 /// Maximum bytes of entries in flight to one follower.
 const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// The arguments of [`Cell::step`] that a request needs on its way to the log.
+pub(crate) struct StepContext<'a> {
+    backlog: &'a mut WriteBacklog,
+    now: Time,
+    fx: &'a mut Effects,
+}
+
 /// One cell's replica.
 #[derive(Debug)]
 pub struct Cell {
@@ -221,7 +228,7 @@ impl Cell {
             Input::Relayed(step) => self.on_relayed_step(step, now, fx),
             Input::Heartbeat { from, heartbeat } => self.raft.on_heartbeat(from, heartbeat, now, fx),
             Input::Request { connection, correlation, request } => {
-                self.on_request(connection, correlation, &request, backlog, now, fx);
+                self.on_request(connection, correlation, &request, &mut StepContext { backlog, now, fx });
             }
             Input::Malformed { connection, head, error } => self.on_malformed(connection, head, error, fx),
             Input::Connected { connection, caller } => self.access.on_connected(connection, caller),

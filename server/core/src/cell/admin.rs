@@ -11,11 +11,10 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Kind, Need, kind};
 use lockstep_wire::{Epoch, FeatureLevel, Incarnation, MIXED_RESTORE_ADVICE, MemberChange, NodeId, Status};
 
-use super::Cell;
 use super::access::authentication::ON_DENY_LIST;
-use super::admission::backlog::WriteBacklog;
 use super::calls::{Call, Proposed};
 use super::reads::query::Query;
+use super::{Cell, StepContext};
 use crate::directory::Location;
 use crate::effect::{AuditEvent, AuditOutcome, Effect, Effects, Report};
 use crate::members::Member;
@@ -117,25 +116,18 @@ impl Cell {
     }
 
     /// Raises the cell's feature level (`docs/design/upgrades.md`).
-    pub(crate) fn on_raise_level(
-        &mut self,
-        call: Call,
-        level: FeatureLevel,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
-    ) {
+    pub(crate) fn on_raise_level(&mut self, call: Call, level: FeatureLevel, cx: &mut StepContext<'_>) {
         if level <= self.table.level() {
             // An applied level is final, so this needs no ReadIndex round.
-            self.reply(call, &Reply::Done, fx);
+            self.reply(call, &Reply::Done, cx.fx);
         } else if !self.leader_state.is_serving() {
-            self.reject_overloaded(call, "the new leader is still applying earlier entries", fx);
-        } else if let Some(detail) = self.raft.raise_error(level, now) {
-            self.reject(call, Status::Conflict, &detail, fx);
+            self.reject_overloaded(call, "the new leader is still applying earlier entries", cx.fx);
+        } else if let Some(detail) = self.raft.raise_error(level, cx.now) {
+            self.reject(call, Status::Conflict, &detail, cx.fx);
         } else if !level.is_known() {
-            self.reject(call, Status::Invalid, &format!("level: there is no feature level {level}"), fx);
+            self.reject(call, Status::Invalid, &format!("level: there is no feature level {level}"), cx.fx);
         } else {
-            self.admit_sessionless(call, &Command::Admin(AdminCommand::RaiseLevel(level)), backlog, now, fx);
+            self.admit_sessionless(call, &Command::Admin(AdminCommand::RaiseLevel(level)), cx);
         }
     }
 

@@ -16,15 +16,15 @@ use lockstep_wire::entry::Command;
 use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::{LogIndex, Status, mutant};
 
-use super::Cell;
 use super::apply::send_response;
 use super::calls::{Call, Proposed};
+use super::{Cell, StepContext};
 use crate::effect::{AuditOutcome, Effects};
 use crate::limits::RETRY_AFTER_MS;
 use crate::quota::Quota;
 use crate::time::Time;
 
-use backlog::{Write, WriteBacklog};
+use backlog::Write;
 use quota::{Excess, QuotaCheck, Usage};
 use share::{Capacity, Shortage};
 
@@ -42,13 +42,11 @@ impl Cell {
         &mut self,
         call: Call,
         command: &Command<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        cx: &mut StepContext<'_>,
     ) -> Option<LogIndex> {
         // Reject invalid commands up front, so that they take no space in the log.
         if let Some(error) = self.table.validate(command) {
-            send_response(self, call, error, fx);
+            send_response(self, call, error, cx.fx);
             return None;
         }
         if self.is_stopping {
@@ -56,12 +54,12 @@ impl Cell {
                 call,
                 Status::ShuttingDown,
                 "this node is shutting down; try another member",
-                fx,
+                cx.fx,
             );
             return None;
         }
-        if self.lacks_space_for(call.class, command, now) {
-            let detail = if self.raft.has_space(now) {
+        if self.lacks_space_for(call.class, command, cx.now) {
+            let detail = if self.raft.has_space(cx.now) {
                 "this cell is at its memory quota; release locks or raise cell_memory_mib"
             } else if self.health.is_directory_lost {
                 "the leader's data directory is gone"
@@ -70,21 +68,21 @@ impl Cell {
             };
             let rejection =
                 Rejection { retry_after_ms: SPACE_RETRY_AFTER_MS, ..Rejection::new(Status::NoSpace, detail) };
-            self.reply(call, &Reply::Rejected(rejection), fx);
+            self.reply(call, &Reply::Rejected(rejection), cx.fx);
             return None;
         }
-        if self.raft.is_commit_stalled(now) {
-            mutant!(StallReportsNotExecuted, { _ = self.propose(command, now, fx) });
-            self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", fx);
+        if self.raft.is_commit_stalled(cx.now) {
+            mutant!(StallReportsNotExecuted, { _ = self.propose(command, cx.now, cx.fx) });
+            self.reject(call, Status::NoQuorum, "no entry has committed within an election timeout", cx.fx);
             return None;
         }
-        let usage = self.check_quotas(call, command, now, fx)?;
+        let usage = self.check_quotas(call, command, cx.now, cx.fx)?;
         let flow = self.access.flow(call);
         self.leader_state.shares.on_applied(self.table.applied());
         let reservation = match self.table.growth(command).map(|growth| self.capacity().reserve(growth, flow))
         {
             Some(Err(shortage)) if !self.table.is_retry(command) => {
-                self.reject_shortage(call, command, shortage, fx);
+                self.reject_shortage(call, command, shortage, cx.fx);
                 return None;
             }
             result => result.and_then(Result::ok),
@@ -96,16 +94,20 @@ impl Cell {
             cost: self.table.cost(command, self.leader_state.last_end),
             delays_expiry: call.class == Class::Open && self.timers.is_behind(),
         };
-        let Some(admitted) = self.admission.admit(write, backlog) else {
-            self.reject_overloaded(call, "too many of this caller's writes are waiting to be committed", fx);
+        let Some(admitted) = self.admission.admit(write, cx.backlog) else {
+            self.reject_overloaded(
+                call,
+                "too many of this caller's writes are waiting to be committed",
+                cx.fx,
+            );
             return None;
         };
-        let Some((index, bytes)) = self.propose_sized(command, now, fx) else {
-            self.admission.cancel(admitted, backlog);
-            self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", fx);
+        let Some((index, bytes)) = self.propose_sized(command, cx.now, cx.fx) else {
+            self.admission.cancel(admitted, cx.backlog);
+            self.reject_with_redirect(call, Status::NoQuorum, "leadership transfer in progress", cx.fx);
             return None;
         };
-        self.admission.on_proposed(admitted, index, bytes, backlog);
+        self.admission.on_proposed(admitted, index, bytes, cx.backlog);
         self.leader_state.meters.on_proposed(index, usage);
         if let Some(reservation) = reservation {
             self.leader_state.shares.on_proposed(index, reservation);
@@ -117,15 +119,8 @@ impl Cell {
     }
 
     /// Like [`Cell::admit`], and keeps the call until its entry is applied.
-    pub(crate) fn admit_sessionless(
-        &mut self,
-        call: Call,
-        command: &Command<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
-    ) {
-        if let Some(index) = self.admit(call, command, backlog, now, fx) {
+    pub(crate) fn admit_sessionless(&mut self, call: Call, command: &Command<'_>, cx: &mut StepContext<'_>) {
+        if let Some(index) = self.admit(call, command, cx) {
             self.attachments.on_connected(call.connection);
             self.calls.add_by_entry(Proposed { index, call });
         }

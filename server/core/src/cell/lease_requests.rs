@@ -10,31 +10,31 @@ use lockstep_wire::entry::Command;
 use lockstep_wire::lease::{AcquireLease, HoldOptions, KeyHash, Lease, LeaseAction, LeaseKey};
 use lockstep_wire::limit::{LEASE_KEY_BYTES_MIN, LEASE_MS_MAX, LEASE_MS_MIN, LOCK_DELAY_MS_MAX, WAIT_MS_MAX};
 use lockstep_wire::policy::Permission;
+use lockstep_wire::proxy::Identity;
 use lockstep_wire::request::Need;
 use lockstep_wire::{LogIndex, Status, mutant};
 
-use super::Cell;
-use super::admission::backlog::WriteBacklog;
 use super::apply::send_response;
 use super::calls::{Call, Proposed, Refusal};
+use super::{Cell, StepContext};
 use crate::effect::{Effects, RequestTime};
 use crate::table::Response;
-use crate::time::Time;
 
 impl Cell {
     pub(crate) fn on_lease(
         &mut self,
         call: Call,
+        relayed: Option<Identity<'_>>,
         lease: &Lease<'_, LeaseKey<'_>>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        cx: &mut StepContext<'_>,
     ) {
-        if !self.check_owns_name(call, lease.name, fx) {
+        let principal = self.authorizer().logged_name(call, relayed);
+        let lease = lease.with_principal(&principal);
+        if !self.check_owns_name(call, lease.name, cx.fx) {
             return;
         }
-        if let Err(detail) = validate(lease) {
-            return self.reject(call, Status::Invalid, &detail, fx);
+        if let Err(detail) = validate(&lease) {
+            return self.reject(call, Status::Invalid, &detail, cx.fx);
         }
         let lease = lease.hashed();
         if let LeaseAction::Acquire(acquire) = lease.action
@@ -44,14 +44,14 @@ impl Cell {
             // The entry decides whether the lease is confirmed, because a renewal may be in flight.
             let action = LeaseAction::Acquire(AcquireLease { ttl_ms: 0, ..acquire });
             let command = Command::Lease(Lease { action, ..lease });
-            if let Some(index) = self.admit(call, &command, backlog, now, fx) {
+            if let Some(index) = self.admit(call, &command, cx) {
                 self.attachments.on_connected(call.connection);
                 self.calls.add_by_entry(Proposed { index, call });
                 self.calls.add_refusal(index, refusal);
             }
             return;
         }
-        self.admit_sessionless(call, &Command::Lease(lease), backlog, now, fx);
+        self.admit_sessionless(call, &Command::Lease(lease), cx);
     }
 
     /// Whether this is an acquire whose key already holds or awaits the lock.

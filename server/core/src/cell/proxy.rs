@@ -10,12 +10,11 @@ use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Need, Request, SessionProof};
 use lockstep_wire::{Rows, Status, mutant};
 
-use super::Cell;
 use super::access::authentication::{Authority, Via};
-use super::admission::backlog::WriteBacklog;
 use super::calls::Call;
 use super::reads::query::{PendingRenewal, Query};
 use super::sessions::timers::Renewal;
+use super::{Cell, StepContext};
 use crate::effect::{AuditOutcome, Effects};
 use crate::raft::Urgency;
 use crate::table::SessionRef;
@@ -50,17 +49,10 @@ impl Cell {
         false
     }
 
-    pub(crate) fn on_proxied(
-        &mut self,
-        call: Call,
-        proxied: &Proxied<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
-    ) {
+    pub(crate) fn on_proxied(&mut self, call: Call, proxied: &Proxied<'_>, cx: &mut StepContext<'_>) {
         let request = proxied.request();
         let call = Call { kind: request.kind(), class: request.class(), ..call };
-        if !self.check_serves(call, &request, fx) {
+        if !self.check_serves(call, &request, cx.fx) {
             return;
         }
         let subject = self.authorizer().identify_relayed(call.connection, proxied.caller);
@@ -71,54 +63,47 @@ impl Cell {
             Err(_) => is_behind_watcher || !self.authorizer().is_policy_current(),
         };
         if must_wait && self.table.policy().is_none() {
-            return self.reject_overloaded(call, self.authorizer().deferral_reason(), fx);
+            return self.reject_overloaded(call, self.authorizer().deferral_reason(), cx.fx);
         }
         let call = match subject {
             Ok(subject) => Call { subject, ..call },
             Err(detail) => {
-                self.reject(call, Status::Unauthenticated, detail, fx);
+                self.reject(call, Status::Unauthenticated, detail, cx.fx);
                 let detail = match proxied.caller {
                     Identity::Certificate(name, _) => format!("{detail} (certificate {name:?})"),
                     Identity::Anonymous | Identity::Token(..) => detail.to_owned(),
                 };
-                return self.audit(call, AuditOutcome::Denied, detail, fx);
+                return self.audit(call, AuditOutcome::Denied, detail, cx.fx);
             }
         };
         let Some(session) = request.session() else {
             // Releasing a lease needs no permission, but this caller has not passed a Hello.
             if call.subject.authority == Authority::None && matches!(request, Request::Lease(_)) {
-                return self.deny_or_defer(call, Need::ValidCredentials, fx);
+                return self.deny_or_defer(call, Need::ValidCredentials, cx.fx);
             }
-            return self.authorize_and_execute(call, Some(proxied.caller), &request, backlog, now, fx);
+            return self.authorize_and_execute(call, Some(proxied.caller), &request, cx);
         };
         self.attachments.on_connected(call.connection);
         let proof = SessionProof { session, nonce: proxied.nonce.hashed_for_proxy(call.subject.id) };
         match self.authorizer().visible_session(call.subject, session) {
             Ok(view) if is_proven(view, &proof) => {
-                self.authorize_and_execute(call, Some(proxied.caller), &request, backlog, now, fx)
+                self.authorize_and_execute(call, Some(proxied.caller), &request, cx)
             }
-            Ok(_) => self.deny_or_defer(call, Need::SessionSecret, fx),
+            Ok(_) => self.deny_or_defer(call, Need::SessionSecret, cx.fx),
             Err(_) if call.subject.authority == Authority::None => {
-                self.deny_or_defer(call, Need::ValidCredentials, fx)
+                self.deny_or_defer(call, Need::ValidCredentials, cx.fx)
             }
-            Err(_) => self.enqueue_query(call, Query::Gone(session), fx),
+            Err(_) => self.enqueue_query(call, Query::Gone(session), cx.fx),
         }
     }
 
-    pub(crate) fn on_update(
-        &mut self,
-        call: Call,
-        update: &UpdateClaim<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
-    ) {
+    pub(crate) fn on_update(&mut self, call: Call, update: &UpdateClaim<'_>, cx: &mut StepContext<'_>) {
         if let ClaimAction::Release { name, .. } = update.action
-            && !self.check_owns_name(call, name, fx)
+            && !self.check_owns_name(call, name, cx.fx)
         {
             return;
         }
-        self.admit_sessionless(call, &Command::UpdateClaim(*update), backlog, now, fx);
+        self.admit_sessionless(call, &Command::UpdateClaim(*update), cx);
     }
 
     pub(crate) fn on_proxied_keep_alive(

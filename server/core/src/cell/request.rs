@@ -10,14 +10,16 @@ use lockstep_wire::mutant;
 use lockstep_wire::proxy::Identity;
 use lockstep_wire::reply::{EndReason, LeaderView, Rejection, Reply};
 use lockstep_wire::request::{Acquire, AdminRequest, Mutation, Request, SessionProof, kind};
-use lockstep_wire::{CellId, Correlation, DecodeError, Rows, SessionId, Status, validate_namespace};
+use lockstep_wire::{
+    CellId, Correlation, DecodeError, FencingToken, Nonce, RequestId, Rows, SessionId, Status,
+    validate_namespace,
+};
 
-use super::Cell;
 use super::admin::transfer::Requester;
-use super::admission::backlog::WriteBacklog;
 use super::calls::{Call, Proposed};
 use super::lease_requests::validate_durations;
 use super::reads::query::Query;
+use super::{Cell, StepContext};
 use crate::effect::{ConnectionId, Effects, RequestTime};
 use crate::raft::Urgency;
 use crate::table::SessionSlot;
@@ -30,22 +32,20 @@ impl Cell {
         connection: ConnectionId,
         correlation: Correlation,
         request: &Request<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        cx: &mut StepContext<'_>,
     ) {
         let call = self.new_call(connection, correlation, request.kind(), request.class());
-        if !self.check_role(call, request, fx) {
+        if !self.check_role(call, request, cx.fx) {
             return;
         }
         if let Request::Proxied(proxied) = request {
-            self.on_proxied(call, proxied, backlog, now, fx);
+            self.on_proxied(call, proxied, cx);
         } else if let Request::Admin(AdminRequest::TransferLeader { to }) = request
             && !self.raft.is_leader()
         {
-            self.relay_transfer(call, *to, now, fx);
-        } else if self.check_serves(call, request, fx) {
-            self.authorize_and_execute(call, None, request, backlog, now, fx);
+            self.relay_transfer(call, *to, cx.now, cx.fx);
+        } else if self.check_serves(call, request, cx.fx) {
+            self.authorize_and_execute(call, None, request, cx);
         }
     }
 
@@ -70,19 +70,17 @@ impl Cell {
         call: Call,
         relayed: Option<Identity<'_>>,
         request: &Request<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        cx: &mut StepContext<'_>,
     ) {
         let lock = self.written_lock(request);
         let call = Call { namespace: lock.map(|lock| self.namespace_key(call, lock)), ..call };
-        if self.authorize(call, request, fx) {
+        if self.authorize(call, request, cx.fx) {
             if let Some(lock) = lock {
                 self.track_namespace(call, lock);
             }
             let last = self.raft.last_index();
-            self.execute(call, relayed, request, backlog, now, fx);
-            self.audit_action(call, request, self.raft.last_index() > last, fx);
+            self.execute(call, relayed, request, cx);
+            self.audit_action(call, request, self.raft.last_index() > last, cx.fx);
         }
     }
 
@@ -91,127 +89,60 @@ impl Cell {
         call: Call,
         relayed: Option<Identity<'_>>,
         request: &Request<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        cx: &mut StepContext<'_>,
     ) {
-        let connection = call.connection;
         match request {
-            Request::OpenStream => self.on_open_stream(call, now, fx),
-            Request::Policy(request) => self.on_policy_request(call, *request, backlog, now, fx),
-            Request::Namespace(request) => self.on_namespace_request(call, *request, backlog, now, fx),
-            Request::Status => self.reply_status(call, now, fx),
-            Request::Members => self.members().reply(call, self.table.level(), now, fx),
-            Request::Watch(watch) => self.on_watch(call, watch, now, fx),
-            Request::Unwatch { watch } => self.on_unwatch(call, *watch, fx),
-            Request::ChangeMembers(change) => self.on_change_members(call, change, now, fx),
-            Request::Admin(AdminRequest::RaiseLevel(level)) => {
-                self.on_raise_level(call, *level, backlog, now, fx)
-            }
+            Request::OpenStream => self.on_open_stream(call, cx.now, cx.fx),
+            Request::Policy(request) => self.on_policy_request(call, *request, cx),
+            Request::Namespace(request) => self.on_namespace_request(call, *request, cx),
+            Request::Status => self.reply_status(call, cx.now, cx.fx),
+            Request::Members => self.members().reply(call, self.table.level(), cx.now, cx.fx),
+            Request::Watch(watch) => self.on_watch(call, watch, cx.now, cx.fx),
+            Request::Unwatch { watch } => self.on_unwatch(call, *watch, cx.fx),
+            Request::ChangeMembers(change) => self.on_change_members(call, change, cx.now, cx.fx),
+            Request::Admin(AdminRequest::RaiseLevel(level)) => self.on_raise_level(call, *level, cx),
             Request::Admin(AdminRequest::TransferLeader { to }) => {
-                self.on_transfer(Requester::Client(call), *to, now, fx)
+                self.on_transfer(Requester::Client(call), *to, cx.now, cx.fx)
             }
-            Request::KeepAlive(sessions) => self.on_keep_alive(call, sessions, fx),
-            Request::ProxiedKeepAlive(rows) => self.on_proxied_keep_alive(call, rows, fx),
-            Request::UpdateClaim(update) => self.on_update(call, update, backlog, now, fx),
-            Request::Proxied(_) => self.reject(call, Status::Invalid, "kind: cannot be relayed", fx),
-            Request::AttachSessions(proofs) => self.on_attach(call, proofs, now, fx),
-            Request::OpenSession { client_id, .. } if client_id.chars().any(char::is_control) => {
-                self.reject(call, Status::Invalid, "client_id: must not contain control characters", fx);
-            }
+            Request::KeepAlive(sessions) => self.on_keep_alive(call, sessions, cx.fx),
+            Request::ProxiedKeepAlive(rows) => self.on_proxied_keep_alive(call, rows, cx.fx),
+            Request::UpdateClaim(update) => self.on_update(call, update, cx),
+            Request::Proxied(_) => self.reject(call, Status::Invalid, "kind: cannot be relayed", cx.fx),
+            Request::AttachSessions(proofs) => self.on_attach(call, proofs, cx.now, cx.fx),
             Request::OpenSession { client_id, ttl_ms, nonce } => {
-                let owner = call.subject.id;
-                let is_proxied = call.subject.is_relayed();
-                let nonce = if is_proxied { nonce.hashed_for_proxy(owner) } else { nonce.hashed(owner) };
-                let principal = &self.authorizer().logged_name(call, relayed);
-                let command = Command::Session(SessionCommand::OpenSession {
-                    client_id,
-                    ttl_ms: *ttl_ms,
-                    nonce,
-                    principal,
-                    is_proxied,
-                });
-                if let Some(index) = self.admit(call, &command, backlog, now, fx) {
-                    self.attachments.on_connected(connection);
-                    self.calls.add_by_entry(Proposed { index, call });
-                    if let Some(session) = self.table.session_by_nonce(&nonce)
-                        && session.client_id() == *client_id
-                    {
-                        // Reopening counts as a keep-alive, so the session must not expire in the meantime.
-                        self.timers.on_attach(session.slot());
-                    }
-                }
+                self.on_open(call, relayed, client_id, *ttl_ms, *nonce, cx)
             }
-            Request::CloseSession { session } => self.on_close(call, *session, backlog, now, fx),
-            Request::EndSession { session } => {
-                self.on_end_session(call, *session, EndReason::Revoked, backlog, now, fx)
-            }
+            Request::CloseSession { session } => self.on_close(call, *session, cx),
+            Request::EndSession { session } => self.on_end_session(call, *session, EndReason::Revoked, cx),
             Request::Revoke { name, session, acquire_id } => {
-                if !self.check_owns_name(call, name, fx) {
-                    return;
-                }
-                let session = *session;
-                let acquire_id = *acquire_id;
-                let reason = EndReason::Revoked;
-                let command = Command::Admin(AdminCommand::EndHold { session, acquire_id, name, reason });
-                self.admit_sessionless(call, &command, backlog, now, fx);
+                self.on_revoke(call, name, *session, *acquire_id, cx)
             }
             Request::RequestRelease(hold) => {
-                if self.check_owns_name(call, hold.name, fx) {
-                    let command = Command::Admin(AdminCommand::RequestRelease(*hold));
-                    self.admit_sessionless(call, &command, backlog, now, fx);
-                }
+                self.on_hold_command(call, hold.name, AdminCommand::RequestRelease(*hold), cx)
             }
             Request::ClearDelay(hold) => {
-                if self.check_owns_name(call, hold.name, fx) {
-                    let command = Command::Admin(AdminCommand::ClearDelay(*hold));
-                    self.admit_sessionless(call, &command, backlog, now, fx);
-                }
+                self.on_hold_command(call, hold.name, AdminCommand::ClearDelay(*hold), cx)
             }
             Request::Admin(AdminRequest::EndGracePeriod { namespace }) => {
-                if !namespace.is_empty()
-                    && let Err(detail) = validate_namespace(namespace)
-                {
-                    return self.reject(call, Status::Invalid, detail, fx);
-                }
-                let command = Command::Admin(AdminCommand::EndGracePeriod { namespace });
-                self.admit_sessionless(call, &command, backlog, now, fx);
+                self.on_end_grace_period(call, namespace, cx)
             }
-            Request::Lease(lease) => {
-                let principal = self.authorizer().logged_name(call, relayed);
-                self.on_lease(call, &lease.with_principal(&principal), backlog, now, fx);
-            }
-            Request::Acquire(acquire) => self.on_acquire(call, acquire, backlog, now, fx),
-            Request::Cancel { mutation, acquire_id } => {
-                let command = Command::Cancel { mutation: *mutation, acquire_id: *acquire_id };
-                self.on_mutation(call, mutation, &command, backlog, now, fx);
-            }
+            Request::Lease(lease) => self.on_lease(call, relayed, lease, cx),
+            Request::Acquire(acquire) => self.on_acquire(call, acquire, cx),
+            Request::Cancel { mutation, acquire_id } => self.on_cancel(call, *mutation, *acquire_id, cx),
             Request::Release { mutation, acquire_id, name, token } => {
-                if !self.check_owns_name(call, name, fx) {
-                    return;
-                }
-                let command =
-                    Command::Release { mutation: *mutation, acquire_id: *acquire_id, name, token: *token };
-                self.on_mutation(call, mutation, &command, backlog, now, fx);
+                self.on_release(call, *mutation, *acquire_id, name, *token, cx)
             }
             Request::SetValue { mutation, acquire_id, value } => {
-                let command = Command::SetValue { mutation: *mutation, acquire_id: *acquire_id, value };
-                self.on_mutation(call, mutation, &command, backlog, now, fx);
+                self.on_set_value(call, *mutation, *acquire_id, value, cx)
             }
             Request::CheckToken { name, token, session } => {
-                let session = (session.0 != 0).then_some(*session);
-                let query = Query::Token { name: Box::from(*name), token: *token, session };
-                self.on_read(call, name, query, fx);
+                self.on_check_token(call, name, *token, *session, cx.fx)
             }
-            Request::GetLock { name } => {
-                self.on_read(call, name, Query::Lock(Box::from(*name)), fx);
-            }
-            Request::List(list) => self.on_list(call, list, fx),
-            Request::GetSession { session } => {
-                self.enqueue_query(call, Query::Session(*session), fx);
-            }
+            Request::GetLock { name } => self.on_read(call, name, Query::Lock(Box::from(*name)), cx.fx),
+            Request::List(list) => self.on_list(call, list, cx.fx),
+            Request::GetSession { session } => self.enqueue_query(call, Query::Session(*session), cx.fx),
             Request::Admin(AdminRequest::SaveSnapshot { snapshot, chunk }) => {
-                self.on_save(call, *snapshot, *chunk, now, fx)
+                self.on_save(call, *snapshot, *chunk, cx.now, cx.fx)
             }
         }
     }
@@ -327,21 +258,49 @@ impl Cell {
         self.raft.on_bulk_progress(at);
     }
 
-    fn on_acquire(
-        &mut self,
-        call: Call,
-        acquire: &Acquire<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
-    ) {
-        if !self.check_owns_name(call, acquire.name, fx) {
+    fn on_acquire(&mut self, call: Call, acquire: &Acquire<'_>, cx: &mut StepContext<'_>) {
+        if !self.check_owns_name(call, acquire.name, cx.fx) {
             return;
         }
         if let Err(detail) = validate_durations(acquire.wait_ms, acquire.options) {
-            return self.reject(call, Status::Invalid, &detail, fx);
+            return self.reject(call, Status::Invalid, &detail, cx.fx);
         }
-        self.on_mutation(call, &acquire.mutation, &Command::Acquire(*acquire), backlog, now, fx);
+        self.on_mutation(call, &acquire.mutation, &Command::Acquire(*acquire), cx);
+    }
+
+    fn on_cancel(
+        &mut self,
+        call: Call,
+        mutation: Mutation<'_>,
+        acquire_id: RequestId,
+        cx: &mut StepContext<'_>,
+    ) {
+        self.on_mutation(call, &mutation, &Command::Cancel { mutation, acquire_id }, cx);
+    }
+
+    fn on_release(
+        &mut self,
+        call: Call,
+        mutation: Mutation<'_>,
+        acquire_id: RequestId,
+        name: &str,
+        token: FencingToken,
+        cx: &mut StepContext<'_>,
+    ) {
+        if self.check_owns_name(call, name, cx.fx) {
+            self.on_mutation(call, &mutation, &Command::Release { mutation, acquire_id, name, token }, cx);
+        }
+    }
+
+    fn on_set_value(
+        &mut self,
+        call: Call,
+        mutation: Mutation<'_>,
+        acquire_id: RequestId,
+        value: &[u8],
+        cx: &mut StepContext<'_>,
+    ) {
+        self.on_mutation(call, &mutation, &Command::SetValue { mutation, acquire_id, value }, cx);
     }
 
     fn on_mutation(
@@ -349,14 +308,12 @@ impl Cell {
         call: Call,
         mutation: &Mutation<'_>,
         command: &Command<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        cx: &mut StepContext<'_>,
     ) {
         if self.attached(mutation.session, call).is_none() {
-            return self.reject_unattached(call, fx);
+            return self.reject_unattached(call, cx.fx);
         }
-        let Some(index) = self.admit(call, command, backlog, now, fx) else { return };
+        let Some(index) = self.admit(call, command, cx) else { return };
         let session = mutation.session;
         let request_id = mutation.request_id;
         if let Some(previous) = self.calls.add_mutation(session, request_id, Proposed { index, call }) {
@@ -365,7 +322,7 @@ impl Cell {
             // end.
             let previous =
                 if call.subject.is_relayed() { Call { since: call.since, ..previous } } else { previous };
-            self.reject(previous, Status::OutcomeUnknown, detail, fx);
+            self.reject(previous, Status::OutcomeUnknown, detail, cx.fx);
         }
     }
 
@@ -381,21 +338,43 @@ impl Cell {
         self.reject(call, Status::NotAttached, "the session is not attached to this connection", fx);
     }
 
-    fn on_close(
+    fn on_open(
         &mut self,
         call: Call,
-        session: SessionId,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        relayed: Option<Identity<'_>>,
+        client_id: &str,
+        ttl_ms: u32,
+        nonce: Nonce,
+        cx: &mut StepContext<'_>,
     ) {
+        if client_id.chars().any(char::is_control) {
+            let detail = "client_id: must not contain control characters";
+            return self.reject(call, Status::Invalid, detail, cx.fx);
+        }
+        let owner = call.subject.id;
+        let is_proxied = call.subject.is_relayed();
+        let nonce = if is_proxied { nonce.hashed_for_proxy(owner) } else { nonce.hashed(owner) };
+        let principal = &self.authorizer().logged_name(call, relayed);
+        let command = SessionCommand::OpenSession { client_id, ttl_ms, nonce, principal, is_proxied };
+        let Some(index) = self.admit(call, &Command::Session(command), cx) else { return };
+        self.attachments.on_connected(call.connection);
+        self.calls.add_by_entry(Proposed { index, call });
+        if let Some(session) = self.table.session_by_nonce(&nonce)
+            && session.client_id() == client_id
+        {
+            // Reopening counts as a keep-alive, so the session must not expire in the meantime.
+            self.timers.on_attach(session.slot());
+        }
+    }
+
+    fn on_close(&mut self, call: Call, session: SessionId, cx: &mut StepContext<'_>) {
         if self.authorizer().visible_session(call.subject, session).is_err() {
-            return self.enqueue_query(call, Query::Gone(session), fx);
+            return self.enqueue_query(call, Query::Gone(session), cx.fx);
         }
         if self.attached(session, call).is_none() {
-            return self.reject_unattached(call, fx);
+            return self.reject_unattached(call, cx.fx);
         }
-        self.on_end_session(call, session, EndReason::Closed, backlog, now, fx);
+        self.on_end_session(call, session, EndReason::Closed, cx);
     }
 
     /// Ends a session on behalf of an authorized client.
@@ -404,24 +383,68 @@ impl Cell {
         call: Call,
         session: SessionId,
         reason: EndReason,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        cx: &mut StepContext<'_>,
     ) {
         let Ok(slot) = self.authorizer().visible_session(call.subject, session).map(|session| session.slot())
         else {
-            return self.enqueue_query(call, Query::Gone(session), fx);
+            return self.enqueue_query(call, Query::Gone(session), cx.fx);
         };
         if let Some(index) = self.calls.closing(session) {
-            return self.enqueue_query_after(index, call, Query::Gone(session), fx);
+            return self.enqueue_query_after(index, call, Query::Gone(session), cx.fx);
         }
         let sessions = [session];
         let command =
             Command::Session(SessionCommand::EndSessions { reason, sessions: Rows::Slice(&sessions) });
-        if let Some(index) = self.admit(call, &command, backlog, now, fx) {
+        if let Some(index) = self.admit(call, &command, cx) {
             self.timers.mark_expiring(slot);
             self.calls.add_closing(session, Proposed { index, call });
         }
+    }
+
+    fn on_revoke(
+        &mut self,
+        call: Call,
+        name: &str,
+        session: SessionId,
+        acquire_id: RequestId,
+        cx: &mut StepContext<'_>,
+    ) {
+        let command = AdminCommand::EndHold { session, acquire_id, name, reason: EndReason::Revoked };
+        self.on_hold_command(call, name, command, cx);
+    }
+
+    /// Proposes an operator's command for a hold of the lock `name`.
+    fn on_hold_command(
+        &mut self,
+        call: Call,
+        name: &str,
+        command: AdminCommand<'_>,
+        cx: &mut StepContext<'_>,
+    ) {
+        if self.check_owns_name(call, name, cx.fx) {
+            self.admit_sessionless(call, &Command::Admin(command), cx);
+        }
+    }
+
+    fn on_end_grace_period(&mut self, call: Call, namespace: &str, cx: &mut StepContext<'_>) {
+        if !namespace.is_empty()
+            && let Err(detail) = validate_namespace(namespace)
+        {
+            return self.reject(call, Status::Invalid, detail, cx.fx);
+        }
+        self.admit_sessionless(call, &Command::Admin(AdminCommand::EndGracePeriod { namespace }), cx);
+    }
+
+    fn on_check_token(
+        &mut self,
+        call: Call,
+        name: &str,
+        token: FencingToken,
+        session: SessionId,
+        fx: &mut Effects,
+    ) {
+        let session = (session.0 != 0).then_some(session);
+        self.on_read(call, name, Query::Token { name: Box::from(name), token, session }, fx);
     }
 
     fn on_read(&mut self, call: Call, name: &str, query: Query, fx: &mut Effects) {

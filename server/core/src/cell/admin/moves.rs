@@ -14,11 +14,10 @@ use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::route::{AbortReason, MoveAction, MoveStep, NamespaceRequest, Route, RouteState};
 use lockstep_wire::{CellId, Field, LogIndex, Name, NodeId, RequestId, Status, mutant, validate_namespace};
 
-use crate::cell::Cell;
-use crate::cell::admission::backlog::WriteBacklog;
 use crate::cell::calls::Call;
 use crate::cell::reads::list::RECORDS_PER_PAGE;
 use crate::cell::reads::query::Query;
+use crate::cell::{Cell, StepContext};
 use crate::effect::{Effect, Effects, Lane, Report};
 use crate::table::{MoveRefusal, RouteRow};
 use crate::time::{Span, Time};
@@ -78,43 +77,43 @@ impl Cell {
         &mut self,
         call: Call,
         request: NamespaceRequest<&str>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        cx: &mut StepContext<'_>,
     ) {
         if let NamespaceRequest::Move { namespace, .. }
         | NamespaceRequest::Abort { namespace }
         | NamespaceRequest::Get { namespace } = request
             && let Err(detail) = validate_namespace(namespace)
         {
-            return self.reject(call, Status::Invalid, detail, fx);
+            return self.reject(call, Status::Invalid, detail, cx.fx);
         }
         match request {
             NamespaceRequest::Get { namespace } => {
-                self.enqueue_query(call, Query::Namespace(namespace.into()), fx)
+                self.enqueue_query(call, Query::Namespace(namespace.into()), cx.fx)
             }
-            NamespaceRequest::List { after } => self.enqueue_query(call, Query::Namespaces(after.into()), fx),
+            NamespaceRequest::List { after } => {
+                self.enqueue_query(call, Query::Namespaces(after.into()), cx.fx)
+            }
             _ if !self.leader_state.is_serving() => {
-                self.reject_overloaded(call, "the new leader is still applying earlier entries", fx);
+                self.reject_overloaded(call, "the new leader is still applying earlier entries", cx.fx);
             }
             NamespaceRequest::Move { namespace, target, timeout_ms, is_dry_run } => {
                 let step = MoveStep::drain(namespace, self.config.cell, target, timeout_ms);
-                if !self.check_drain(call, &step, timeout_ms, fx) {
+                if !self.check_drain(call, &step, timeout_ms, cx.fx) {
                     return;
                 }
                 if is_dry_run {
-                    self.reply_move(call, &step, self.table.check_move(&step), fx);
+                    self.reply_move(call, &step, self.table.check_move(&step), cx.fx);
                 } else {
-                    self.admit_sessionless(call, &Command::Move(step), backlog, now, fx);
+                    self.admit_sessionless(call, &Command::Move(step), cx);
                 }
             }
             NamespaceRequest::Abort { namespace } => {
                 let Some(row) = self.table.route(namespace).filter(|row| row.state.is_moving()) else {
                     let detail = format!("namespace {namespace:?} is not being moved out of this cell");
-                    return self.reject(call, Status::Conflict, &detail, fx);
+                    return self.reject(call, Status::Conflict, &detail, cx.fx);
                 };
                 let step = self.step_of(namespace, row, MoveAction::Abort(AbortReason::Cancelled));
-                self.admit_sessionless(call, &Command::Move(step), backlog, now, fx);
+                self.admit_sessionless(call, &Command::Move(step), cx);
             }
         }
     }

@@ -8,13 +8,12 @@ use lockstep_wire::reply::{Rejection, Reply};
 use lockstep_wire::request::Need;
 use lockstep_wire::{LogIndex, Rows, Status, mutant};
 
-use crate::cell::Cell;
 use crate::cell::access::authentication::Authority;
-use crate::cell::admission::backlog::WriteBacklog;
 use crate::cell::admission::quota::Meters;
 use crate::cell::calls::{Call, Proposed};
 use crate::cell::reads::list::{RECORDS_PER_PAGE, lock_row};
 use crate::cell::reads::query::Query;
+use crate::cell::{Cell, StepContext};
 use crate::effect::Effects;
 use crate::limits::WRITE_BACKLOG;
 use crate::time::{Span, Time};
@@ -45,23 +44,19 @@ impl Cell {
         &mut self,
         call: Call,
         request: PolicyRequest<'_>,
-        backlog: &mut WriteBacklog,
-        now: Time,
-        fx: &mut Effects,
+        cx: &mut StepContext<'_>,
     ) {
         match request {
             PolicyRequest::Apply(part) => {
                 // An operator must be able to lock out a tenant that has filled the cell.
-                if let Some(index) =
-                    self.admit(call, &Command::Admin(AdminCommand::Policy(part)), backlog, now, fx)
-                {
+                if let Some(index) = self.admit(call, &Command::Admin(AdminCommand::Policy(part)), cx) {
                     self.calls.add_by_entry(Proposed { index, call });
                 }
             }
-            PolicyRequest::Get => self.enqueue_query(call, Query::Policy, fx),
-            PolicyRequest::WhoAmI => self.enqueue_query(call, Query::WhoAmI, fx),
+            PolicyRequest::Get => self.enqueue_query(call, Query::Policy, cx.fx),
+            PolicyRequest::WhoAmI => self.enqueue_query(call, Query::WhoAmI, cx.fx),
             PolicyRequest::SurvivingHolds { after } => {
-                self.enqueue_query(call, Query::SurvivingHolds(after.into()), fx)
+                self.enqueue_query(call, Query::SurvivingHolds(after.into()), cx.fx)
             }
         }
     }
