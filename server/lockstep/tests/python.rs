@@ -1,4 +1,4 @@
-//! Runs `docs/examples/lockstep.py` against a real cluster, to show that `docs/reference/protocol.md` is
+//! Runs `python/lockstep.py` against a real cluster, to show that `docs/reference/protocol.md` is
 //! enough to write a client.
 //!
 //! Uses `LOCKSTEP_PYTHON` or `python3`. Plain `cargo test` skips this target, so that it needs only Rust and
@@ -28,11 +28,10 @@ fn endpoints(cluster: &Cluster) -> String {
     cluster.endpoints().iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Returns a Python command that runs in the examples directory.
+/// Returns a Python command that runs in the directory of `lockstep.py`.
 fn interpreter() -> Command {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("workspace root");
     let mut command = Command::new(std::env::var_os("LOCKSTEP_PYTHON").unwrap_or_else(|| "python3".into()));
-    command.arg("-B").current_dir(root.join("docs/examples"));
+    command.arg("-B").current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/python"));
     command
 }
 

@@ -43,14 +43,6 @@ impl Bug {
             Bug::Driver(defect) => defect.name(),
         }
     }
-
-    /// Whether this build can run it.
-    pub fn is_built_in(self) -> bool {
-        match self {
-            Bug::Product(_) => lockstep_wire::mutant::ENABLED,
-            Bug::Driver(_) => true,
-        }
-    }
 }
 
 /// The kind of run used to expose a mutant.

@@ -1,4 +1,5 @@
-//! Executes a shard's I/O on a driver and translates completions into events. Contains no protocol logic.
+//! Executes a shard's I/O on a driver and translates completions and mailbox messages into events.
+//! Contains no protocol logic.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lockstep_core::hello::Port;
-use lockstep_core::{Cell, ConnectionId, Directory};
+use lockstep_core::{Cell, ConnectionId, Directory, Input};
 use lockstep_io::net::{SocketOptions, outgoing};
 use lockstep_io::storage::LogDisk;
 use lockstep_io::{Completion, Driver, GroupId, Socket, Token};
@@ -113,6 +114,37 @@ impl<'d> SystemHost<'d> {
             locations: plan.locations.clone(),
             reporter: Reporter::new(plan.identity.node),
         })
+    }
+
+    /// Handles a message from the shard's mailbox.
+    pub(super) fn on_handoff(
+        &mut self,
+        handoff: Handoff,
+        shard: &mut Shard<Socket>,
+    ) -> Result<(), ShardExit> {
+        match handoff {
+            // The deny-list changed during the handshake.
+            Handoff::Accepted { state, .. } if self.tls_layer.denies(&state) => Ok(()),
+            Handoff::Accepted { fd, port, transport, bytes, state, .. } => {
+                let socket = self.driver.adopt_socket(fd);
+                self.tls_layer.adopt(socket, state);
+                shard.on_event(Event::Accepted { port, socket, transport, bytes: &bytes }, self)
+            }
+            Handoff::Step { cell, step } => shard.step(cell, Input::Relayed(&step), self),
+            Handoff::DialStep { id, result, output } => self.on_dial_step(id, result, output, shard),
+            Handoff::Scrape { scraper, reply } => {
+                if !reply.is_closed() {
+                    let _ =
+                        reply.send(shard.cells().iter().map(|(id, cell)| scraper.read(*id, cell)).collect());
+                }
+                Ok(())
+            }
+            Handoff::BackupWarning { .. } | Handoff::DirectoryLost if shard.is_stopping() => Ok(()),
+            Handoff::DirectoryLost => shard.step_all(|_| Input::DirectoryLost, self),
+            Handoff::BackupWarning { text, is_rolled_back } => {
+                shard.step_all(|_| Input::BackupWarning { text: &text, is_rolled_back }, self)
+            }
+        }
     }
 
     /// Fails the connects whose name has moved. The address of a deleted pod or machine usually drops

@@ -13,7 +13,6 @@ use lockstep_tls::{Certificate, Channel, ChannelError, DenyList, Fingerprint};
 use lockstep_wire::NodeId;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::handoff::Handoff;
 use super::host::SystemHost;
 use crate::tls::{DialStep, Tls};
 
@@ -104,6 +103,17 @@ impl TlsLayer {
             _descriptor: None,
         };
         self.by_id.insert(id, (socket, state));
+    }
+
+    /// Whether the connection's certificate is on the current deny-list.
+    pub(super) fn denies(&self, state: &SocketState) -> bool {
+        state.is_denied(&self.denied)
+    }
+
+    /// Keeps the state of an inbound socket until [`TlsLayer::bind`] reveals its connection id.
+    pub(super) fn adopt(&mut self, socket: Socket, state: SocketState) {
+        self.earliest_expiry = self.earliest_expiry.min(state.not_after);
+        self.unbound.insert(socket, state);
     }
 
     /// Records the connection id of an adopted socket. Call this before any operation on it.
@@ -200,39 +210,8 @@ impl SystemHost<'_> {
         shard.on_event(Event::DialFailed { id, error: reason.to_owned(), is_refused: false }, self)
     }
 
-    /// Handles a message from another thread.
-    pub(super) fn on_handoff(
-        &mut self,
-        handoff: Handoff,
-        shard: &mut Shard<Socket>,
-    ) -> Result<(), ShardExit> {
-        match handoff {
-            // The deny-list changed during the handshake.
-            Handoff::Accepted { state, .. } if state.is_denied(&self.tls_layer.denied) => Ok(()),
-            Handoff::Accepted { fd, port, transport, bytes, state, .. } => {
-                let socket = self.driver.adopt_socket(fd);
-                self.tls_layer.earliest_expiry = self.tls_layer.earliest_expiry.min(state.not_after);
-                self.tls_layer.unbound.insert(socket, state);
-                shard.on_event(Event::Accepted { port, socket, transport, bytes: &bytes }, self)
-            }
-            Handoff::Step { cell, step } => shard.step(cell, lockstep_core::Input::Relayed(&step), self),
-            Handoff::DialStep { id, result, output } => self.on_dial_step(id, result, output, shard),
-            Handoff::Scrape { scraper, reply } => {
-                if !reply.is_closed() {
-                    let _ =
-                        reply.send(shard.cells().iter().map(|(id, cell)| scraper.read(*id, cell)).collect());
-                }
-                Ok(())
-            }
-            Handoff::BackupWarning { .. } | Handoff::DirectoryLost if shard.is_stopping() => Ok(()),
-            Handoff::DirectoryLost => shard.step_all(|_| Input::DirectoryLost, self),
-            Handoff::BackupWarning { text, is_rolled_back } => {
-                shard.step_all(|_| Input::BackupWarning { text: &text, is_rolled_back }, self)
-            }
-        }
-    }
-
-    fn on_dial_step(
+    /// Continues an outgoing handshake with the result from the TLS thread.
+    pub(super) fn on_dial_step(
         &mut self,
         id: ConnectionId,
         result: Result<Channel, String>,
