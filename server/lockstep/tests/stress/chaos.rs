@@ -24,7 +24,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
-use crate::network::Network;
+use crate::network::{Network, without_route};
 use crate::{WAIT_TIMEOUT, env_number, wait_until};
 use client::{Actor, History, KEPT_TTL_MS};
 use nemesis::Nemesis;
@@ -41,21 +41,23 @@ const WIND_DOWN_MAX: Duration = Duration::from_secs(30);
 
 #[test]
 fn guarantees_hold_under_random_faults() {
-    let seed = env_number("LOCKSTEP_CHAOS_SEED").unwrap_or_else(|| {
-        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        u64::from(now.expect("the clock is after the Unix epoch").subsec_nanos()) << 16
-            | u64::from(std::process::id() & 0xffff)
-    });
-    let duration = Duration::from_secs(env_number("LOCKSTEP_CHAOS_SECONDS").unwrap_or(DEFAULT_SECONDS));
-    println!("LOCKSTEP_CHAOS_SEED={seed}, {duration:?}");
-    let sites = u8::try_from(NODES + CLIENT_SITES).expect("count fits in u8");
-    match Network::build(sites) {
-        Ok(network) => network.run_at_switch(|| run_chaos(Some(&network), seed, duration)),
-        Err(reason) => {
-            println!("LOOPBACK: no partitions, because network namespaces are unavailable ({reason})");
-            run_chaos(None, seed, duration);
+    without_route(|| {
+        let seed = env_number("LOCKSTEP_CHAOS_SEED").unwrap_or_else(|| {
+            let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+            u64::from(now.expect("the clock is after the Unix epoch").subsec_nanos()) << 16
+                | u64::from(std::process::id() & 0xffff)
+        });
+        let duration = Duration::from_secs(env_number("LOCKSTEP_CHAOS_SECONDS").unwrap_or(DEFAULT_SECONDS));
+        println!("LOCKSTEP_CHAOS_SEED={seed}, {duration:?}");
+        let sites = u8::try_from(NODES + CLIENT_SITES).expect("count fits in u8");
+        match Network::build(sites) {
+            Ok(network) => network.run_at_switch(|| run_chaos(Some(&network), seed, duration)),
+            Err(reason) => {
+                println!("LOOPBACK: no partitions, because network namespaces are unavailable ({reason})");
+                run_chaos(None, seed, duration);
+            }
         }
-    }
+    });
 }
 
 /// Injects faults, heals them and checks the history.

@@ -5,6 +5,7 @@
 //! untouched. A cut silently drops packets in one direction. The simulator covers delay and loss.
 
 use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
@@ -14,6 +15,39 @@ use std::time::{Duration, Instant};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 const HELPER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The environment variable that marks the child process of [`without_route`].
+const ISOLATED: &str = "LOCKSTEP_TEST_ISOLATED";
+
+/// Runs a test's body in a network namespace that has only loopback, so that dialing a site from the wrong
+/// place cannot reach the host's network.
+///
+/// The test is repeated in a child process. Moving its thread would not be enough, because the client library
+/// shares a thread among all tests. On a host without namespaces or `ip`, the body runs here, and
+/// [`Network::build`] fails.
+pub(super) fn without_route(body: impl FnOnce()) {
+    if is_isolated() || namespace().and_then(|it| ip(&it, "link set lo up")).is_err() {
+        return body();
+    }
+    let thread = std::thread::current();
+    let test = thread.name().expect("a test's thread has the test's name");
+    let mut command = Command::new("unshare");
+    command.args(["--net", "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"]);
+    command.arg(std::env::current_exe().expect("the test program exists"));
+    command.args(["--exact", test, "--nocapture"]).env(ISOLATED, "1").stdout(Stdio::piped());
+    let mut child = command.spawn().expect("`unshare` starts");
+    let output = BufReader::new(child.stdout.take().expect("the output is piped"));
+    let mut has_run = false;
+    for line in output.lines().map_while(Result::ok) {
+        has_run |= line == "running 1 test";
+        println!("{line}");
+    }
+    assert!(child.wait().expect("the child exits").success(), "{test} failed in its namespace");
+    assert!(has_run, "no test is named {test}");
+}
+
+fn is_isolated() -> bool {
+    std::env::var_os(ISOLATED).is_some()
+}
 
 /// A network namespace with one address.
 #[derive(Debug)]
@@ -29,10 +63,11 @@ pub(super) struct Network {
 }
 
 impl Network {
-    /// Builds a network, or returns the reason why this host cannot.
+    /// Builds a network, or returns the reason why this host cannot. Panics outside [`without_route`].
     pub(super) fn build(sites: u8) -> Result<Network, String> {
         let switch = namespace()?;
         ip(&switch, "link add br0 type bridge")?;
+        assert!(is_isolated(), "a test that uses private addresses must run inside `without_route`");
         ip(&switch, "addr add 10.0.0.100/24 dev br0")?;
         ip(&switch, "link set br0 up")?;
         ip(&switch, "link set lo up")?;
@@ -223,4 +258,18 @@ fn run_tool(namespace: &File, program: &str, arguments: &str) -> Result<(), Stri
         return Ok(());
     }
     Err(format!("{program} {arguments}: {}", String::from_utf8_lossy(&output.stderr).trim()))
+}
+
+#[test]
+fn private_addresses_have_no_route_outside_the_network() {
+    without_route(|| {
+        let network = match Network::build(2) {
+            Ok(network) => network,
+            Err(reason) => return lockstep_local::skip(format!("needs network namespaces: {reason}")),
+        };
+        // Connecting a UDP socket looks up the route, but sends nothing.
+        let socket = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a socket");
+        let error = socket.connect((network.sites[0].address, 7400)).expect_err("there is no route");
+        assert_eq!(error.kind(), std::io::ErrorKind::NetworkUnreachable);
+    });
 }

@@ -18,7 +18,7 @@ use rustix::process::Signal;
 
 use self::clients::{Holders, Traffic};
 use crate::cluster::{Cluster, SEGMENT_MIB};
-use crate::network::Network;
+use crate::network::{Network, without_route};
 use crate::nodes::configure;
 use crate::process::{Process, SINGLE_CELL, format};
 use crate::support::tls::cli_as;
@@ -88,28 +88,30 @@ enum Role {
 
 #[test]
 fn one_faulty_member_costs_no_lock() {
-    if let Err(reason) = Network::build(2).and_then(|it| it.reconnect(0)) {
-        return skip(format!("needs network namespaces and nftables: {reason}"));
-    }
-    let mut faults = FAULTS.to_vec();
-    if let Ok(names) = std::env::var("LOCKSTEP_FAULTS") {
-        let find = |name| FAULTS.into_iter().find(|fault| format!("{fault:?}") == name);
-        faults = names.split(',').map(|name| find(name).expect("LOCKSTEP_FAULTS names faults")).collect();
-    }
-    println!(
-        "\n| Fault | Member | Lost: direct | Balanced | Proxied | Write gap of the cell | Of one client |"
-    );
-    let mut failures = 0;
-    for faults in faults.chunks(CONCURRENT_FAULTS) {
-        let mut rows = Vec::new();
-        for &fault in faults {
-            rows.extend(
-                [Role::Leader, Role::Follower].map(|role| thread::spawn(move || run_row(fault, role))),
-            );
+    without_route(|| {
+        if let Err(reason) = Network::build(2).and_then(|it| it.reconnect(0)) {
+            return skip(format!("needs network namespaces and nftables: {reason}"));
         }
-        failures += rows.into_iter().filter_map(|row| row.join().err()).count();
-    }
-    assert_eq!(failures, 0, "rows have failed");
+        let mut faults = FAULTS.to_vec();
+        if let Ok(names) = std::env::var("LOCKSTEP_FAULTS") {
+            let find = |name| FAULTS.into_iter().find(|fault| format!("{fault:?}") == name);
+            faults = names.split(',').map(|name| find(name).expect("LOCKSTEP_FAULTS names faults")).collect();
+        }
+        println!(
+            "\n| Fault | Member | Lost: direct | Balanced | Proxied | Write gap of the cell | Of one client |"
+        );
+        let mut failures = 0;
+        for faults in faults.chunks(CONCURRENT_FAULTS) {
+            let mut rows = Vec::new();
+            for &fault in faults {
+                rows.extend(
+                    [Role::Leader, Role::Follower].map(|role| thread::spawn(move || run_row(fault, role))),
+                );
+            }
+            failures += rows.into_iter().filter_map(|row| row.join().err()).count();
+        }
+        assert_eq!(failures, 0, "rows have failed");
+    });
 }
 
 fn run_row(fault: Fault, role: Role) {

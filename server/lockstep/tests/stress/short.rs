@@ -111,8 +111,9 @@ fn rotating_the_ca_under_load_loses_no_lock() {
     tls::rotate_under_load(3, SINGLE_CELL, 50);
 }
 
+/// This storm is too short to cost a session or cause an election. The one in `tls` is long enough.
 #[test]
-fn handshake_storm_costs_no_session_or_election() {
+fn every_client_of_a_handshake_storm_gets_its_lock() {
     let Some(_files) = reserve_files() else { return };
     tls::handshake_storm(200, SLOW_ELECTIONS);
 }

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, SEGMENT_MIB};
 use crate::directory;
 use crate::load::{Load, client_config, longest_gap};
-use crate::network::Network;
+use crate::network::{Network, without_route};
 use crate::process::{Process, SINGLE_CELL};
 use crate::support::http::http_post;
 use crate::support::{block_on, reserve_files};
@@ -66,12 +66,12 @@ fn frozen_leader_is_replaced_quickly_with_fast_timing() {
 
 #[test]
 fn unreachable_leader_is_replaced_quickly() {
-    Trial::default().drop_packets();
+    without_route(|| Trial::default().drop_packets());
 }
 
 #[test]
 fn unreachable_leader_is_replaced_quickly_with_fast_timing() {
-    Trial::fast().drop_packets();
+    without_route(|| Trial::fast().drop_packets());
 }
 
 #[test]

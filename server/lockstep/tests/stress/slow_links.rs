@@ -12,7 +12,7 @@ use lockstep_wire::{CellId, cell_of};
 
 use crate::cluster::Cluster;
 use crate::directory;
-use crate::network::Network;
+use crate::network::{Network, without_route};
 use crate::process::layout;
 use crate::support::block_on;
 use crate::support::tls::cli_as;
@@ -27,44 +27,48 @@ const WRITERS: usize = 16;
 
 #[test]
 fn burst_on_slow_links_costs_no_lease() {
-    let network = match Network::build(3) {
-        Ok(network) => network,
-        Err(reason) => return skip(format!("needs network namespaces: {reason}")),
-    };
-    network.run_at_switch(|| {
-        let cluster = start_cluster(&network);
-        let fast = measure(&network, &cluster, "fast");
-        for node in FOLLOWERS {
-            network.limit_downlink(node, "rate 20mbit burst 32k latency 50ms");
-        }
-        let slow = measure(&network, &cluster, "slow");
-        println!("unlimited: {fast:?}\n20 Mbit/s: {slow:?}");
-        assert_eq!(slow.lost_leases, 0);
-        assert!(slow.received_bytes <= fast.received_bytes * 3 / 2);
-        assert!(slow.burst_duration < TTL);
+    without_route(|| {
+        let network = match Network::build(3) {
+            Ok(network) => network,
+            Err(reason) => return skip(format!("needs network namespaces: {reason}")),
+        };
+        network.run_at_switch(|| {
+            let cluster = start_cluster(&network);
+            let fast = measure(&network, &cluster, "fast");
+            for node in FOLLOWERS {
+                network.limit_downlink(node, "rate 20mbit burst 32k latency 50ms");
+            }
+            let slow = measure(&network, &cluster, "slow");
+            println!("unlimited: {fast:?}\n20 Mbit/s: {slow:?}");
+            assert_eq!(slow.lost_leases, 0);
+            assert!(slow.received_bytes <= fast.received_bytes * 3 / 2);
+            assert!(slow.burst_duration < TTL);
+        });
     });
 }
 
 #[test]
 fn catch_up_over_a_slow_link_is_not_a_stall() {
-    let network = match Network::build(3) {
-        Ok(network) => network,
-        Err(reason) => return skip(format!("needs network namespaces: {reason}")),
-    };
-    network.run_at_switch(|| {
-        let mut cluster = start_cluster(&network);
-        let cli = cli_as(&cluster, "admin");
-        cluster.kill(2);
-        measure(&network, &cluster, "backlog");
-        network.limit_downlink(2, "rate 2mbit burst 32k latency 50ms");
-        network.run_at(2, || cluster.start_node(2));
-        let started = Instant::now();
-        let mut wait = cli.spawn("members wait 3 --timeout 2m");
-        assert!(wait.wait(Duration::from_secs(130)).is_some_and(|status| status.success()));
-        assert!(started.elapsed() > Duration::from_secs(10), "the link was not slow");
-        for log in [wait.stderr(), cluster.process(0).stderr(), cluster.process(2).stderr()] {
-            assert!(!log.contains(" stalled"), "{log}");
-        }
+    without_route(|| {
+        let network = match Network::build(3) {
+            Ok(network) => network,
+            Err(reason) => return skip(format!("needs network namespaces: {reason}")),
+        };
+        network.run_at_switch(|| {
+            let mut cluster = start_cluster(&network);
+            let cli = cli_as(&cluster, "admin");
+            cluster.kill(2);
+            measure(&network, &cluster, "backlog");
+            network.limit_downlink(2, "rate 2mbit burst 32k latency 50ms");
+            network.run_at(2, || cluster.start_node(2));
+            let started = Instant::now();
+            let mut wait = cli.spawn("members wait 3 --timeout 2m");
+            assert!(wait.wait(Duration::from_secs(130)).is_some_and(|status| status.success()));
+            assert!(started.elapsed() > Duration::from_secs(10), "the link was not slow");
+            for log in [wait.stderr(), cluster.process(0).stderr(), cluster.process(2).stderr()] {
+                assert!(!log.contains(" stalled"), "{log}");
+            }
+        });
     });
 }
 

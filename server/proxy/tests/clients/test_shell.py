@@ -18,6 +18,8 @@ import pytest
 from deployment import BINARY, wait_until
 
 SCRIPT = pathlib.Path(__file__).parents[4] / "client/shell/with-lock"
+# The script treats this address as remote, but a connection to it stays on this host.
+NOT_LOOPBACK = "0.0.0.0"
 # Prints its fence, and leaves a child that only SIGKILL ends. Its output ends once both have exited.
 WORK = '(trap "" TERM INT HUP; echo $LOCKSTEP_FENCE; exec sleep 100) & wait'
 
@@ -245,7 +247,7 @@ def test_errors_omit_misplaced_secrets(run):
         {"TOKEN_FILE": "hunter2"},
         {"TLS_KEY": "hunter2"},
         {"PROXY": "https://user:hunter2@127.0.0.1:1"},
-        {"PROXY": "http://user:hunter2@192.0.2.1:1"},
+        {"PROXY": f"http://user:hunter2@{NOT_LOOPBACK}:1"},
     ]:
         (variable,) = variables
         assert f"LOCKSTEP_{variable} must" in last_line(run(WORK, "--wait", "0", **variables), 2)
@@ -291,7 +293,7 @@ def test_tls_alert_that_rejects_no_certificate_is_retried(run):
 def test_token_comes_from_the_file_or_else_the_variable(deployment, run):
     finish(run("true", TOKEN_FILE="", AUTH_TOKEN=deployment.token), 0)
     finish(run("true", AUTH_TOKEN="hunter2"), 0)
-    finish(run("true", TOKEN_FILE="", AUTH_TOKEN="hunter2", PROXY="http://192.0.2.1:1"), 2, "without TLS")
+    finish(run("true", TOKEN_FILE="", AUTH_TOKEN="hunter2", PROXY=f"http://{NOT_LOOPBACK}:1"), 2, "without TLS")
 
 
 def test_command_keeps_its_stderr(run):
@@ -316,7 +318,7 @@ def test_command_does_not_run_without_the_lock(run):
     for process, code, message in [
         (run(WORK, TOKEN_FILE=""), 77, ""),
         (run(WORK, "--wait", "1", PROXY="127.0.0.1:1"), 69, "unavailable"),
-        (run(WORK, PROXY="http://192.0.2.1:7410"), 2, "without TLS"),
+        (run(WORK, PROXY=f"http://{NOT_LOOPBACK}:7410"), 2, "without TLS"),
         (run(WORK, "--timeout", "1"), 2, "the options are --wait"),
         (run(WORK, "--try", "--wait", "1"), 2, "cannot be used with"),
         (run(WORK, "--try=no"), 2, "takes no value"),

@@ -17,21 +17,26 @@ use crate::cluster::Cluster;
 use crate::connection::{Connection, leader};
 use crate::load::client_config;
 use crate::process::SINGLE_CELL;
+use crate::support::short_ttl_s;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const CELL: CellId = CellId(0);
 const FLOODERS: u8 = 4;
-/// Maximum sessions per flooder, and pipelined acquires per session.
-const SESSIONS_MAX: u8 = 250;
+/// The sessions whose locks a flooder keeps. It closes any further ones, which bounds the state.
+const SESSIONS_KEPT: u32 = 250;
+/// Pipelined acquires per session.
 const PIPELINE_DEPTH: u64 = 60;
-/// Time limit of the flood.
-const FLOOD_MAX: Duration = Duration::from_secs(3);
-/// An election timeout close to the flood's duration, so that a busy machine alone causes no election.
+/// The election timeouts on an idle machine.
 const TIMING: &str = "timing.election_ms_min = 1500\ntiming.election_ms_max = 2000\n";
-/// An election timeout that outlasts the flood.
+/// Election timeouts that a busy machine alone does not exceed.
 const SLOW_ELECTIONS: &str = "timing.election_ms_min = 5000\ntiming.election_ms_max = 6000\n";
 /// Allowed memory growth, including the log cache.
 const GROWTH_KIB_MAX: u64 = 512 * 1024;
+
+/// A flood outlasts both the election timeout and the bystander's TTL, so that starving either would show.
+fn flood_duration() -> Duration {
+    Duration::from_secs(if checks_latency() { 3 } else { 7 })
+}
 
 /// The node to which a test's flood connects.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,8 +64,8 @@ fn flood(endpoint: SocketAddr, number: u8) -> (u64, u64) {
     let mut granted = 0;
     let mut rejected = 0;
     let start = Instant::now();
-    for round in (0..SESSIONS_MAX).take_while(|round| *round < 2 || start.elapsed() < FLOOD_MAX) {
-        let nonce = Nonce([number, round, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]);
+    for round in (0..).take_while(|round| *round < 2 || start.elapsed() < flood_duration()) {
+        let nonce = Nonce((u128::from(number + 1) << 32 | u128::from(round)).to_le_bytes());
         let open = Request::OpenSession { client_id: "flood", ttl_ms: 60_000, nonce };
         let opened = connection.call(&open).expect("no reply from the leader");
         let Reply::Opened { session, .. } = opened.reply() else { panic!("{:?}", opened.reply()) };
@@ -73,6 +78,11 @@ fn flood(endpoint: SocketAddr, number: u8) -> (u64, u64) {
                 Status::Overloaded => rejected += 1,
                 other => panic!("an acquire was answered {}", other.name()),
             }
+        }
+        if round >= SESSIONS_KEPT {
+            let closed =
+                connection.call(&Request::CloseSession { session }).expect("no reply from the leader");
+            assert_eq!(closed.reply().status(), Status::Ok);
         }
     }
     (granted, rejected)
@@ -113,7 +123,7 @@ fn flood_with_requests(entry: Entry) {
         .expect("a client");
     let guard = runtime.block_on(async {
         let session = client
-            .open_session("/ls/quiet/job", latency_limit(Duration::from_secs(2)))
+            .open_session("/ls/quiet/job", Duration::from_secs(short_ttl_s(2).into()))
             .await
             .expect("a session");
         session.acquire("/ls/quiet/job").await.expect("the lock")
@@ -214,7 +224,8 @@ fn leave_replies_unread(entry: Entry) {
             reader.send(&get_lock).expect("send failed");
         }
     }
-    for _ in 0..50 {
+    let start = Instant::now();
+    while start.elapsed() < flood_duration() {
         let sent_at = Instant::now();
         assert_eq!(bystander.call(&get_lock).expect("no reply from the leader").reply().status(), Status::Ok);
         assert!(

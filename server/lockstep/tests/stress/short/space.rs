@@ -179,7 +179,7 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     assert_eq!(worker.step(&mut connection).expect_err("the disk is full").to_string(), "NO_SPACE");
     assert!(is_low_on_space(&mut connection));
 
-    // Keep-alives and reads keep working for longer than the TTL.
+    // Keep-alives and reads keep working. This outlasts the TTL only if latency is checked.
     for _ in 0..6 {
         assert_rejects_new_work(&mut connection, &mut holder);
         keep_alive(&mut connection, &holder);

@@ -68,9 +68,10 @@ class ArgumentsTest {
 
     @Test
     void tokenNeedsTlsOrLoopback() {
-        builder().token("secret").proxies("localhost:1", "127.0.0.9:1", "[::1]:1", "https://example.com")
+        // 0.0.0.0 counts as remote, but a connection to it stays on this host.
+        builder().token("secret").proxies("localhost:1", "127.0.0.9:1", "[::1]:1", "https://0.0.0.0:1")
             .build().close();
-        for (String address : List.of("10.0.0.1:1", "http://example.com", "127.0.0.1.example.com:1")) {
+        for (String address : List.of("0.0.0.0:1", "http://example.com", "127.0.0.1.example.com:1")) {
             rejects("needs TLS", () -> builder().token("secret").proxies("localhost:1", address).build());
         }
     }
