@@ -329,9 +329,10 @@ fn program() -> anyhow::Result<PathBuf> {
             cargo_layout(&current_exe).context("this executable is not in a Cargo target directory")?;
         progress("Building `lockstep` for the local cluster.");
         let mut build = Command::new(cargo);
-        build.args(["build", "--package", "lockstep", "--profile", profile, "--target-dir"]).arg(target);
-        let status =
-            build.current_dir(package).status().context("failed to run cargo to build `lockstep`")?;
+        // In the workspace's root, `--bin` keeps the features with which the dependencies were just built.
+        build.current_dir(Path::new(&package).join(".."));
+        build.args(["build", "--bin", "lockstep", "--profile", profile, "--target-dir"]).arg(target);
+        let status = build.status().context("failed to run cargo to build `lockstep`")?;
         ensure!(status.success(), "failed to build `lockstep`; see the cargo output above");
     }
     find_program().context(
