@@ -232,9 +232,11 @@ impl Run {
                 break;
             }
             if phase.is_backlog_growing && !scheduled.spec.may_overload {
-                report
-                    .flaws
-                    .push(format!("the backlog grew at {} writes/s", grouped(phase.target_per_second)));
+                report.flaws.push(format!(
+                    "the backlog grew in the {} phase, at {} writes/s",
+                    scheduled.spec.name,
+                    grouped(phase.target_per_second)
+                ));
             }
             report.generator_lag_p99_us = report.generator_lag_p99_us.max(Some(phase.send_lag.p99_us));
             report.phases.push(phase);

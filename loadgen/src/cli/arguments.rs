@@ -193,6 +193,9 @@ impl Arguments {
             );
             options.validate()?;
         }
+        if let Profile::Deploy(options) = &*profile {
+            options.phases()?;
+        }
         if let Profile::Partitions(options) = &*profile {
             ensure!(
                 reporting.log.is_none() && reporting.slo.is_none(),

@@ -123,7 +123,8 @@ impl FleetOptions {
 
     /// Prepares the host and queries the cluster's cell count.
     pub(super) fn cells(&self) -> anyhow::Result<u16> {
-        limits::prepare(u64::from(self.cores), u64::from(self.connections()))?;
+        // The fleet reserves its own sockets, once their number is known.
+        limits::prepare(u64::from(self.cores), 0)?;
         query::cells(&self.endpoints)
     }
 

@@ -54,8 +54,8 @@ impl Options {
         2 * self.population.fleet.clients + self.population.locks()
     }
 
-    /// Returns the phases of the writers.
-    fn phases(&self) -> anyhow::Result<[Phase; 3]> {
+    /// Returns the phases of the writers. Fails if the options leave no time for them.
+    pub(crate) fn phases(&self) -> anyhow::Result<[Phase; 3]> {
         let Options { rate, surge, .. } = *self;
         ensure!(surge > rate, "--surge includes --rate, so it must be greater than {rate}");
         let total_s = self.population.fleet.seconds;

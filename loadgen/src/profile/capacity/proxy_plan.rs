@@ -80,9 +80,9 @@ pub(super) struct ProxyPlan {
     demand: Demand,
     steady: Need,
     deploy: Need,
-    /// Includes the lost proxy.
+    /// During the deploy. Includes the lost proxy.
     proxy_lost: Need,
-    pub(super) proxies: u32,
+    proxies: u32,
     /// Per proxy, like the next two.
     budget_mib: u32,
     memory_gib: u32,
@@ -94,8 +94,8 @@ pub(super) struct ProxyPlan {
     replacements_per_second_of_nodes: Option<f64>,
     /// The shortest deploy that both allow, while all proxies are up.
     deploy_seconds_min: u32,
-    /// The same, with enough CPU time left for the loss of a proxy. `None` if no time is left.
-    safe_deploy_seconds_min: Option<u32>,
+    /// The same, with enough CPU time left for the loss of a proxy.
+    safe_deploy_seconds_min: u32,
 }
 
 impl ProxyPlan {
@@ -117,12 +117,12 @@ impl ProxyPlan {
         let all_reconnecting_cores =
             clients * costs.new_client_us / CONNECTIONS_PER_CLIENT / 1e6 / demand.reconnect_seconds();
         let after_loss = |proxies| Need {
-            busy_cores: steady.busy_cores + all_reconnecting_cores / f64::from(proxies),
+            busy_cores: deploy.busy_cores + all_reconnecting_cores / f64::from(proxies),
             proxies,
         };
         let is_enough = |need: &Need| need.busy_cores <= f64::from(need.proxies - 1) * usable_cores;
         let proxy_lost = (2..).map(after_loss).find(is_enough).expect("the costs are finite");
-        let proxies = deploy.proxies.max(proxy_lost.proxies);
+        let proxies = proxy_lost.proxies;
 
         // The proxy closes connections by its estimate of their size, even if they are smaller.
         let charged_kib = CONNECTIONS_PER_CLIENT * Memory::CONNECTION_BYTES as f64 / 1_024.0;
@@ -132,8 +132,8 @@ impl ProxyPlan {
 
         let replacement_rate = |spare_cores: f64| spare_cores * 1e6 / replacement_us.max(1.0);
         let of_proxies = replacement_rate(f64::from(proxies) * usable_cores - steady.busy_cores);
-        let of_survivors =
-            replacement_rate(f64::from(proxies - 1) * usable_cores - after_loss(proxies).busy_cores);
+        let spare_after_loss = f64::from(proxies - 1) * usable_cores - proxy_lost.busy_cores;
+        let of_survivors = demand.replacements_per_second() + replacement_rate(spare_after_loss);
         let of_nodes = node_rate.map(|rate| (rate - writes_per_second) / demand.writes_per_replacement());
         let deploy_seconds = |rate: f64| rounded_up(clients / of_nodes.map_or(rate, |it| it.min(rate)));
         ProxyPlan {
@@ -151,16 +151,43 @@ impl ProxyPlan {
             replacements_per_second_of_proxies: of_proxies,
             replacements_per_second_of_nodes: of_nodes,
             deploy_seconds_min: deploy_seconds(of_proxies),
-            safe_deploy_seconds_min: (of_survivors > 0.0).then(|| deploy_seconds(of_survivors)),
+            safe_deploy_seconds_min: deploy_seconds(of_survivors),
         }
+    }
+
+    /// Returns the plan in one line, for the verdict.
+    pub(super) fn summary(&self) -> String {
+        let seconds = format_count(self.demand.deploy_seconds);
+        format!("need {} proxies for a deploy in {seconds} s, even if one fails", self.proxies)
+    }
+
+    fn fmt_fastest_deploy(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(of_nodes) = self.replacements_per_second_of_nodes else {
+            return writeln!(f, "Fastest deploy: unknown, because the run recommends no nodes.");
+        };
+        writeln!(
+            f,
+            "Fastest deploy: {} s if one proxy may fail, or {} s if none does. Per second, these proxies can \
+             replace {} clients, and the nodes {} at their recommended rate.",
+            grouped(self.safe_deploy_seconds_min),
+            grouped(self.deploy_seconds_min),
+            format_count(self.replacements_per_second_of_proxies),
+            format_count(of_nodes)
+        )?;
+        writeln!(
+            f,
+            "Those times use up all spare CPU time, so a small error in the costs can double them. \
+             Test any deploy that is faster than --deploy before you rely on it."
+        )
     }
 
     fn fmt_needs(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ProxyPlan { costs, demand, .. } = self;
         let mut row = |name: &str, need: &Need, derivation: String| {
+            let noun = if need.proxies == 1 { "proxy" } else { "proxies" };
             writeln!(
                 f,
-                " {name:<19}{:>4} proxies for {:>5.1} busy cores: {derivation}",
+                " {name:<19}{:>4} {noun:<7} for {:>5.1} busy cores: {derivation}",
                 need.proxies, need.busy_cores
             )
         };
@@ -176,7 +203,7 @@ impl ProxyPlan {
         let deploy = format!("steady + {rate} new clients/s x {:.2} ms", self.replacement_us / 1e3);
         row(&format!("deploy in {} s", format_count(demand.deploy_seconds)), &self.deploy, deploy)?;
         let lost = format!(
-            "steady + {} reconnects x {:.2} ms / {} s, on the others",
+            "deploy + {} reconnects x {:.2} ms / {} s, on the others",
             grouped(demand.clients.div_ceil(self.proxy_lost.proxies)),
             costs.new_client_us / CONNECTIONS_PER_CLIENT / 1e3,
             demand.reconnect_seconds()
@@ -195,18 +222,7 @@ impl fmt::Display for ProxyPlan {
              set `--threads {cores} --memory-mib {budget_mib}` and allow {open_files} open files"
         )?;
         self.fmt_needs(f)?;
-        let of_nodes =
-            self.replacements_per_second_of_nodes.map_or("an unknown number".to_owned(), format_count);
-        writeln!(
-            f,
-            "Fastest deploy: {} s for all {} clients, if no proxy fails. Per second, these proxies can replace \
-             {}, and the nodes {of_nodes}.",
-            grouped(self.deploy_seconds_min),
-            grouped(self.demand.clients),
-            format_count(self.replacements_per_second_of_proxies)
-        )?;
-        let safe = self.safe_deploy_seconds_min.map_or("none".to_owned(), |it| format!("{} s", grouped(it)));
-        writeln!(f, "Fastest deploy that also survives the loss of a proxy: {safe}.")?;
+        self.fmt_fastest_deploy(f)?;
         writeln!(f, "{}.", self.costs)?;
         write!(
             f,
@@ -239,14 +255,14 @@ mod tests {
     };
 
     #[test]
-    fn the_most_demanding_situation_decides() {
+    fn the_plan_survives_a_lost_proxy_during_the_deploy() {
         let plan = ProxyPlan::new(COSTS, FLEET, None);
-        // 1.16 cores, plus 0.42 for the deploy, or plus 8 / 4 for the clients of one of four proxies.
+        // 1.16 cores, plus 0.42 for the deploy, plus 8 / 4 for the clients of one of four proxies.
         assert_eq!([plan.steady, plan.deploy, plan.proxy_lost].map(|need| need.proxies), [1, 2, 4]);
         assert_eq!(plan.proxies, 4);
         let fast = ProxyPlan::new(COSTS, Demand { deploy_seconds: 10.0, ..FLEET }, None);
-        assert_eq!(fast.proxies, 7);
-        assert!(fast.deploy_seconds_min <= 10);
+        assert_eq!(fast.proxies, 9);
+        assert!(fast.safe_deploy_seconds_min <= 10);
         assert_eq!(ProxyPlan::new(COSTS, Demand { clients: 1, locks: 0, ..FLEET }, None).proxies, 2);
     }
 
@@ -261,11 +277,12 @@ mod tests {
     #[test]
     fn a_safe_deploy_leaves_the_cores_that_a_lost_proxy_needs() {
         // 20,000 x 4.2 ms on 4.2 - 3.16 cores.
-        assert_eq!(ProxyPlan::new(COSTS, FLEET, None).safe_deploy_seconds_min, Some(81));
+        assert_eq!(ProxyPlan::new(COSTS, FLEET, None).safe_deploy_seconds_min, 81);
     }
 
     #[test]
     fn the_slower_of_proxies_and_nodes_limits_a_deploy() {
+        assert!(ProxyPlan::new(COSTS, FLEET, None).to_string().contains("Fastest deploy: unknown"));
         assert_eq!(FLEET.peak_writes_per_second(), 1_400);
         // 20,000 x 4.2 ms on 5.6 - 1.16 cores.
         assert_eq!(ProxyPlan::new(COSTS, FLEET, Some(100_000.0)).deploy_seconds_min, 19);

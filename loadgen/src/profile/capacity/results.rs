@@ -215,8 +215,8 @@ impl Results {
         }
         if !self.direct_clients_fit {
             notes.push(
-                "The sessions exceed the measured limit on direct clients. If each has its own connection to a \
-                 node, they need more cores, a longer TTL or proxies.",
+                "The sessions were not shown to fit as direct clients. If each has its own connection to a \
+                 node, they may need more cores, a longer TTL or proxies.",
             );
         }
         notes.push(match hardware.machines.basis {
@@ -269,7 +269,7 @@ impl Results {
         report.highlight(format!("Direct clients: {}", self.direct_fit()), limit);
         match &self.proxies {
             Some(plan) => report.highlight(
-                format!("Clients of proxies: need {} proxies", plan.proxies),
+                format!("Clients of proxies: {}", plan.summary()),
                 "(Go, Java and Node.js; extrapolated)",
             ),
             None => report.highlight(

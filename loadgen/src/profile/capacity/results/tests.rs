@@ -278,7 +278,7 @@ fn documented_sizes_follow_the_planner() {
             clients: sessions,
             locks,
             writes_per_second: writes,
-            ttl_ms: 12_000,
+            ttl_ms: 10_000,
             deploy_seconds: 300.0,
             cores_per_proxy: documented("Cores of each proxy"),
         };
@@ -288,7 +288,7 @@ fn documented_sizes_follow_the_planner() {
             ("memory_gib", "Each proxy's memory"),
             ("budget_mib", "`--memory-mib`"),
             ("open_files", "Open file limit"),
-            ("deploy_seconds_min", "Shortest deploy"),
+            ("safe_deploy_seconds_min", "Shortest deploy"),
         ] {
             assert_eq!(proxies[field], documented(row), "{row} of size {size}");
         }
