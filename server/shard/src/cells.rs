@@ -147,7 +147,9 @@ impl Cells {
             for cell in self.replicas.values_mut() {
                 cell.on_wal_progress(log.written_at, log.latency.current());
                 let leader = cell.raft().leader().and_then(|leader| peers.nodes().get(&leader));
-                cell.on_bulk_progress(leader.and_then(|leader| leader.bulk_received_at));
+                if let Some(at) = leader.and_then(|leader| leader.bulk_received_at) {
+                    cell.on_bulk_progress(at);
+                }
             }
             log.scale_snapshot_interval(self.replicas.values().map(|it| it.table().memory_bytes()).sum());
         }

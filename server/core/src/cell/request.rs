@@ -254,7 +254,7 @@ impl Cell {
     }
 
     /// Records when the bulk lane from this cell's leader last delivered bytes to the shard, for any cell.
-    pub fn on_bulk_progress(&mut self, at: Option<Time>) {
+    pub fn on_bulk_progress(&mut self, at: Time) {
         self.raft.on_bulk_progress(at);
     }
 

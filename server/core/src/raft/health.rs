@@ -79,8 +79,8 @@ impl Raft {
         Some(&self.peers[peer_index].progress.watchdog)
     }
 
-    pub(crate) fn on_bulk_progress(&mut self, at: Option<Time>) {
-        self.stalls.bulk_received_at = at;
+    pub(crate) fn on_bulk_progress(&mut self, at: Time) {
+        self.stalls.bulk_received_at = Some(at);
     }
 
     /// Whether the leader's entries or snapshots are arriving, and this follower can store them.
@@ -117,8 +117,9 @@ impl Raft {
             };
         update(Stall::Disk, &mut self.stalls.is_disk_stalled, self.durability.is_hung(now, timeout));
         let waited = self.stalls.commit.observe(self.expects_commit(now).then_some(self.committed), now);
+        // A full link delays heartbeats too, so a follower may have forgotten its leader for a pre-vote.
         let lags_leader = !self.is_leader()
-            && self.has_quorum_contact(now)
+            && self.election_timer.leader_silence(now) <= timeout
             && self.leader_commit.is_some_and(|(index, _)| index > self.committed);
         let is_receiving = lags_leader && self.is_receiving(now);
         self.stalls.commit.is_catching_up = waited > timeout && is_receiving;

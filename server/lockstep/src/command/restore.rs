@@ -9,7 +9,7 @@ mod location;
 mod source;
 mod survivors;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -399,7 +399,7 @@ struct Survey {
     /// The Unix time of the oldest restored state in milliseconds, or 0 if it is unknown.
     saved_ms: u64,
     has_all_cells: bool,
-    was_in_grace_period: bool,
+    saved_in_grace_period: BTreeSet<PathBuf>,
 }
 
 /// Reads every backup of each cell's latest epoch. After a rollback, they are from different histories, and
@@ -413,7 +413,7 @@ fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
         leases: SavedLeases::default(),
         delays: SavedDelays::default(),
         saved_ms: u64::MAX,
-        was_in_grace_period: false,
+        saved_in_grace_period: BTreeSet::new(),
         has_all_cells: sources.missing_cells().is_empty(),
     };
     for cell in (0..sources.header().cells()).map(CellId) {
@@ -424,14 +424,12 @@ fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
         let newest = load_table(source, cell, id)?;
         let path = source.path.clone();
         survey.routes.add(&newest);
-        survey.add(&newest);
-        survey.policies.add(&path, &newest);
+        survey.add_from(&path, &newest);
         survey.saved_ms = survey.saved_ms.min(newest.wall_ms());
         for (source, id) in sources.snapshots_of(cell) {
             if source.path != path && source.file.header().epoch() == newest.epoch() {
                 let older = load_table(source, cell, id)?;
-                survey.add(&older);
-                survey.policies.add(&source.path, &older);
+                survey.add_from(&source.path, &older);
             }
         }
     }
@@ -445,7 +443,14 @@ impl Survey {
         self.choices.add(table);
         self.leases.add(table);
         self.delays.add(table);
-        self.was_in_grace_period |= table.in_grace_period();
+    }
+
+    fn add_from(&mut self, backup: &Path, table: &Table) {
+        self.add(table);
+        self.policies.add(backup, table);
+        if table.in_grace_period() {
+            self.saved_in_grace_period.insert(backup.to_owned());
+        }
     }
 
     fn describe(&self) -> String {
@@ -460,10 +465,13 @@ impl Survey {
 
     fn describe_holds(&self) -> String {
         let mut text = self.leases.describe() + &self.delays.describe();
-        if self.was_in_grace_period {
-            text += "A backup was saved in the grace period of a restore, which can lengthen the wait. \
+        for backup in &self.saved_in_grace_period {
+            text += &format!(
+                "{} was saved in the grace period of a restore, which can lengthen the wait. \
                 Holders from before that restore may still be running, and only an \
-                earlier epoch's backup lists them.\n";
+                earlier epoch's backup lists them.\n",
+                backup.display()
+            );
         }
         text
     }
@@ -471,7 +479,7 @@ impl Survey {
     fn json(&self) -> serde_json::Value {
         json!({
             "saved_at": (self.saved_ms > 0).then(|| rfc3339(self.saved_ms)),
-            "in_grace_period": self.was_in_grace_period,
+            "in_grace_period": !self.saved_in_grace_period.is_empty(),
             "leases": self.leases.json(),
             "delays": self.delays.json(),
             "safe_grace": periods_json(&self.choices.get(Grace::Safe)),

@@ -31,7 +31,8 @@ use crate::http::serve_empty;
 
 /// The detail of an empty node's Hello replies, and its advice until it has queried the other nodes.
 const WAITING: &str = "the node has no data and is waiting for `lockstep init` or to be added to a \
-    cluster; if the cluster has lost its data, restore a backup instead";
+    cluster; if most members have lost their data, follow \"Recover from quorum loss\" in \
+    docs/ops/restore.md instead";
 /// Time between checks for a finished restore.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 

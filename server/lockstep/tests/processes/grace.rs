@@ -53,7 +53,8 @@ fn observed_periods_follow_a_moved_namespace_through_two_restores() {
 
     cli.ok("snapshot save second");
     cluster.wipe();
-    cli.fails(&format!("{RESTORE} second"), 2, "Holders from before that restore");
+    let advice = cli.fails(&format!("{RESTORE} second"), 2, "Holders from before that restore");
+    assert!(advice.contains("second was saved in the grace period"), "{advice:?}");
     let second = cli.json(&format!("{RESTORE} --epoch 2 --grace observed second"));
     assert_eq!(second["grace"], json!({ "default_ms": 120_000, "namespaces_ms": { "billing": 1_860_000 } }));
 }

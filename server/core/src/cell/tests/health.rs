@@ -83,7 +83,7 @@ fn follower_with_heartbeats_but_no_entries_is_stalled() {
 fn receive_for(harness: &mut Harness, follower: u16, ms: u64) {
     for _ in 0..ms / 100 {
         let now = harness.now;
-        harness.cell_mut(follower).on_bulk_progress(Some(now));
+        harness.cell_mut(follower).on_bulk_progress(now);
         harness.advance(100);
     }
 }
@@ -104,6 +104,25 @@ fn follower_that_receives_bytes_stalls_only_when_they_stop() {
     harness.advance(3_000);
     assert_eq!(stall_reports(&harness, follower), [Report::Stalled(Stall::Commit)]);
     assert_eq!(stall_reports(&harness, leader), [Report::Stalled(Stall::Member(NodeId(follower)))]);
+}
+
+#[test]
+fn late_heartbeats_do_not_turn_a_catch_up_into_a_stall() {
+    let mut harness = idle(3);
+    let leader = harness.leader();
+    let follower = harness.follower();
+    harness.bulk_cut_to = Some(follower);
+    receive_for(&mut harness, follower, DETECTION_MS);
+    // A full link delays heartbeats too, so the follower starts a pre-vote and forgets its leader.
+    harness.isolate(follower);
+    harness.advance(700);
+    assert_eq!(harness.cell(follower).raft().leader(), None);
+    harness.heal();
+    harness.bulk_cut_to = Some(follower);
+    receive_for(&mut harness, follower, 3_000);
+    for node in [leader, follower] {
+        assert_eq!(stall_reports(&harness, node), [], "node {node}");
+    }
 }
 
 #[test]

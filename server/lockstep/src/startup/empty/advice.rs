@@ -145,14 +145,14 @@ fn newest<'a>(replies: &'a [Reply<'_>]) -> Option<&'a StatusInfo> {
 fn advise_member(own: &NodeAddress, replies: &[Reply<'_>]) -> Option<String> {
     let status = newest(replies)?;
     let member = status.members.iter().find(|member| member.address == own.client)?;
-    let caveat = if status.leader == NodeId(0) {
-        ". That needs a leader, and there is none now. If a majority has lost its data, \
-         follow \"Recover from quorum loss\" in docs/ops/restore.md instead"
-    } else {
-        ""
-    };
+    // Always state the condition: a survivor names its leader for a moment after the majority is gone.
+    let leader = if status.leader == NodeId(0) { ", and there is none now" } else { "" };
     let step = advise_empty_member(member, &format!(" --endpoints {}", endpoints(replies)));
-    Some(format!("the data directory is empty, but node {} had this address; {step}{caveat}", member.node))
+    Some(format!(
+        "the data directory is empty, but node {} had this address; {step}. That needs a leader{leader}. \
+         If a majority has lost its data, follow \"Recover from quorum loss\" in docs/ops/restore.md instead",
+        member.node
+    ))
 }
 
 fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups) -> String {
