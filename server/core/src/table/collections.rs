@@ -3,3 +3,4 @@
 pub(super) mod list;
 pub(super) mod name_map;
 pub(super) mod slab;
+pub(super) mod slot_hints;

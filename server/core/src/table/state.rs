@@ -17,6 +17,7 @@ use lockstep_wire::{
 
 use super::collections::name_map::NameMap;
 use super::collections::slab::Slab;
+use super::collections::slot_hints::SlotHints;
 use super::digest::{self, Digest, Fact};
 use super::limits::Limits;
 use super::locks::contention::Contention;
@@ -52,6 +53,8 @@ pub struct Table {
     pub(crate) usage: Usage,
     pub(crate) sessions: Slab<SessionSlot, Session>,
     pub(crate) sessions_by_id: BTreeMap<SessionId, SessionSlot>,
+    /// Saves most searches of `sessions_by_id`.
+    pub(crate) session_hints: SlotHints<SessionSlot>,
     /// Live sessions only.
     pub(crate) sessions_by_nonce: BTreeMap<Nonce, SessionSlot>,
     pub(crate) locks: Slab<LockSlot, Lock>,
@@ -154,6 +157,7 @@ impl Table {
             usage: Usage::default(),
             sessions: Slab::new(),
             sessions_by_id: BTreeMap::new(),
+            session_hints: SlotHints::new(),
             sessions_by_nonce: BTreeMap::new(),
             locks: Slab::new(),
             locks_by_name: NameMap::new(),
@@ -400,6 +404,7 @@ impl Table {
         let slot = self.sessions.insert(session);
         self.window_bytes += self.sessions[slot].charge_window();
         self.sessions_by_id.insert(id, slot);
+        self.session_hints.insert(id.0, slot, self.sessions.len());
         if let Some(nonce) = live_nonce {
             self.sessions_by_nonce.insert(nonce, slot);
             self.contention.set_silent(slot, self.sessions[slot].silence_ms > 0);
@@ -415,6 +420,7 @@ impl Table {
         self.digest.add(sessions.wrapping_sub(other.cell_fact()));
         self.sessions = std::mem::replace(&mut other.sessions, Slab::new());
         self.sessions_by_id = std::mem::take(&mut other.sessions_by_id);
+        std::mem::swap(&mut self.session_hints, &mut other.session_hints);
         self.sessions_by_nonce = std::mem::take(&mut other.sessions_by_nonce);
         self.usage.sessions = std::mem::take(&mut other.usage.sessions);
         self.contention.silent = std::mem::take(&mut other.contention.silent);

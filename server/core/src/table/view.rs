@@ -150,7 +150,8 @@ impl Table {
 
     /// Returns the slot of a live or unreaped session.
     pub fn slot_of(&self, id: SessionId) -> Option<SessionSlot> {
-        self.sessions_by_id.get(&id).copied()
+        let has_id = |slot: &SessionSlot| self.sessions.get(*slot).is_some_and(|session| session.id == id);
+        self.session_hints.get(id.0).filter(has_id).or_else(|| self.sessions_by_id.get(&id).copied())
     }
 
     /// Returns the session in `slot`, if it is live.

@@ -91,8 +91,8 @@ impl Table {
 
     /// Looks up a live session (`docs/reference/semantics.md`, section 2, rule 1).
     pub(crate) fn live_session(&self, id: SessionId) -> Result<SessionSlot, Response> {
-        match self.sessions_by_id.get(&id) {
-            Some(slot) if self.sessions[*slot].is_live() => Ok(*slot),
+        match self.slot_of(id) {
+            Some(slot) if self.sessions[slot].is_live() => Ok(slot),
             Some(_) => Err(Response::SessionExpired),
             None if id.0 <= self.token().0 && id.0 << 16 != 0 => Err(Response::SessionExpired),
             None => Err(Response::SessionUnknown),
