@@ -73,7 +73,7 @@ pub use status::{CacheBytes, MemoryUse, WalLatency};
 /// Maximum bytes of entries in flight to one follower.
 const INFLIGHT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The arguments of [`Cell::step`] that a request needs on its way to the log.
+/// The arguments of [`Cell::step`] that the handlers of writes need.
 pub(crate) struct StepContext<'a> {
     backlog: &'a mut WriteBacklog,
     now: Time,

@@ -148,7 +148,7 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     (0..2).for_each(|at| pods.lose_volume(at));
     (0..2).for_each(|at| pods.start(at));
     pods.cli(0).expect("init", 0, &format!("cluster {first} is already initialized"));
-    pods.await_advice(0, "none now. If a majority has lost its data, follow \"Recover from quorum loss");
+    pods.await_advice(0, "no leader now. If a majority has lost its data, follow \"Recover from quorum loss");
     pods.cli(2).expect("health --timeout 3s", 2, "node 1 has an empty data directory");
     pods.lose_volume(2);
     pods.start(2);

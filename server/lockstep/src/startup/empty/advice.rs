@@ -146,11 +146,11 @@ fn advise_member(own: &NodeAddress, replies: &[Reply<'_>]) -> Option<String> {
     let status = newest(replies)?;
     let member = status.members.iter().find(|member| member.address == own.client)?;
     // Always state the condition: a survivor names its leader for a moment after the majority is gone.
-    let leader = if status.leader == NodeId(0) { ", and there is none now" } else { "" };
+    let leader = if status.leader == NodeId(0) { ", and there is no leader now" } else { "" };
     let step = advise_empty_member(member, &format!(" --endpoints {}", endpoints(replies)));
     Some(format!(
-        "the data directory is empty, but node {} had this address; {step}. That needs a leader{leader}. \
-         If a majority has lost its data, follow \"Recover from quorum loss\" in docs/ops/restore.md instead",
+        "the data directory is empty, but node {} had this address{leader}. If a majority has lost its data, \
+         follow \"Recover from quorum loss\" in docs/ops/restore.md. Otherwise, {step}",
         member.node
     ))
 }
