@@ -24,7 +24,8 @@ use crate::workload::rollout::Rollout;
 
 /// The size of the sample, and its rates. A proxy needs less than a core for them.
 const CLIENTS_MAX: u32 = 2_000;
-const WRITES_PER_SECOND: u32 = 1_000;
+const WRITES_PER_SECOND_MIN: u32 = 100;
+const WRITES_PER_SECOND_MAX: u32 = 1_000;
 const WRITERS_PER_CELL: u32 = 8;
 const NEW_CLIENTS_PER_SECOND: u32 = 100;
 /// The duration of the first two periods.
@@ -67,10 +68,12 @@ pub(super) fn measure(options: &Options, proxies: &'static Proxies) -> anyhow::R
     let writers = FleetOptions { clients: WRITERS_PER_CELL * u32::from(fleet.cells), ..sample };
     let placements = FleetOptions { sessions_per_connection: WRITERS_PER_CELL, ..writers.clone() };
     fleet.add(Load::Paced(Pacing::default()), NAMESPACE, placements.placements(fleet.cells));
+    // The writes must stand out from the keep-alives, so a smaller sample needs fewer.
+    let write_rate = (WRITES_PER_SECOND_MAX * clients / CLIENTS_MAX).max(WRITES_PER_SECOND_MIN);
     let unpaced = |duration_ms| Phase { duration_ms, ..Phase::default() };
     let phases = [
         unpaced(period_ms),
-        Phase::paced("writes", period_ms, WRITES_PER_SECOND),
+        Phase::paced("writes", period_ms, write_rate),
         unpaced(rollout.duration_ms + LINGER_MS),
     ];
 
