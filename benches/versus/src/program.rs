@@ -69,10 +69,9 @@ fn version_in(system: System, stdout: &str) -> Option<String> {
 /// Builds `lockstep` and the load generator in release mode from this source tree.
 fn build() -> anyhow::Result<PathBuf> {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-    let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let found = Command::new(&cargo).arg("--version").output();
+    let found = lockstep_local::cargo().arg("--version").output();
     ensure!(found.is_ok(), "cannot build `lockstep`: cargo not found; install it or pass --lockstep PATH");
-    let mut command = Command::new(cargo);
+    let mut command = lockstep_local::cargo();
     command.args(["build", "--release", "--locked", "-p", "lockstep", "-p", "lockstep-loadgen"]);
     command.arg("--message-format=json-render-diagnostics").current_dir(root);
     let mut building = Process::spawn_with_stderr(Stdio::inherit(), command);

@@ -15,6 +15,7 @@ mod tls;
 use std::fmt::Display;
 use std::io::Write;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
@@ -86,6 +87,20 @@ pub fn find_program() -> Option<PathBuf> {
     let current_exe = std::env::current_exe().expect("failed to locate the current executable");
     let mut candidates = current_exe.ancestors().skip(1).take(2).map(|directory| directory.join("lockstep"));
     candidates.find(|path| path.is_file())
+}
+
+/// Returns a command that runs Cargo, without the package variables that `cargo run` set for this process.
+///
+/// The build script of `ring` tracks those variables, so they would recompile it and all its dependents.
+pub fn cargo() -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
+    command
 }
 
 /// Creates a temporary directory next to the binary, so that it is on a real disk.

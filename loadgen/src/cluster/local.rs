@@ -6,7 +6,6 @@ mod groups;
 
 use std::env;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
@@ -322,13 +321,13 @@ pub(crate) fn ensure_running(cluster: &mut Cluster) -> anyhow::Result<()> {
 /// Finds `lockstep`. `cargo run` builds only the program that it runs, so a missing `lockstep` is built here.
 fn program() -> anyhow::Result<PathBuf> {
     if find_program().is_none()
-        && let (Some(cargo), Some(package)) = (env::var_os("CARGO"), env::var_os("CARGO_MANIFEST_DIR"))
+        && let Some(package) = env::var_os("CARGO_MANIFEST_DIR")
     {
         let current_exe = env::current_exe().context("failed to locate the current executable")?;
         let (target, profile) =
             cargo_layout(&current_exe).context("this executable is not in a Cargo target directory")?;
         progress("Building `lockstep` for the local cluster.");
-        let mut build = Command::new(cargo);
+        let mut build = lockstep_local::cargo();
         // In the workspace's root, `--bin` keeps the features with which the dependencies were just built.
         build.current_dir(Path::new(&package).join(".."));
         build.args(["build", "--bin", "lockstep", "--profile", profile, "--target-dir"]).arg(target);
