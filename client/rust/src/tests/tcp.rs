@@ -155,14 +155,14 @@ async fn connect_error_names_the_endpoints() {
 }
 
 #[tokio::test]
-async fn unresponsive_endpoints_do_not_delay_connect() {
+async fn connect_skips_unresponsive_endpoints() {
     let server = Server::start().await;
     // Accepts connections but never responds.
     let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let unresponsive = unresponsive.local_addr().map(|address| (unresponsive, address.to_string())).unwrap();
     for _ in 0..6 {
         let mut config = Config::new([&unresponsive.1, &server.address, &unresponsive.1]);
-        // Shorter than a link's wait for a silent endpoint.
+        // If latency is checked, this is shorter than a link's wait for a silent endpoint.
         config.call_timeout = latency_limit(Duration::from_millis(800));
         let client = Client::connect(config).await.unwrap();
         assert!(client.get(NAME).await.is_ok());

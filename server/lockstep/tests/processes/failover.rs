@@ -20,7 +20,7 @@ const OUTAGE: Duration = Duration::from_secs(4);
 const GAP_MAX: Duration = Duration::from_secs(1);
 
 #[test]
-fn killed_leader_is_replaced_quickly_without_data_loss() {
+fn killed_leader_is_replaced_without_data_loss() {
     let rounds = env_number("LOCKSTEP_KILLS").unwrap_or(3);
     let mut cluster = Cluster::start(5);
     let load = Load::start(&cluster.endpoints(), "load");

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use lockstep_local::latency::latency_limit;
+use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_wire::frame::{self, HEADER_BYTES, Header};
 use lockstep_wire::hello::{HelloReply, PeerIdentity, Role, Timing};
 use lockstep_wire::lease::HoldOptions;
@@ -171,6 +171,12 @@ fn bad_lines(stderr: &str) -> usize {
     stderr.lines().filter(|line| line.contains("closed connection: protocol error")).count()
 }
 
+/// Time allowed for closing a connection that sent bad input. It is shorter than the handshake timeout, which
+/// would close the connection even if the input were ignored.
+fn rejection_limit() -> Duration {
+    Duration::from_secs(if checks_latency() { 2 } else { 4 })
+}
+
 #[test]
 fn invalid_hello_closes_only_that_connection() {
     let (mut cluster, leader) = stable_cluster();
@@ -195,7 +201,7 @@ fn invalid_hello_closes_only_that_connection() {
                 let mut stream = connect(*port);
                 // The other side may have closed before the last byte.
                 let _ = stream.write_all(&bytes);
-                let closed = time_until_closed(&mut stream, latency_limit(Duration::from_secs(2)));
+                let closed = time_until_closed(&mut stream, rejection_limit());
                 assert!(closed.is_some(), "{case} on {port} was not rejected");
             }
         }
@@ -224,7 +230,7 @@ fn bad_input_logging_is_rate_limited() {
         for _ in 0..500 {
             let mut stream = connect(port);
             let _ = stream.write_all(b"GET / HTTP/1.1\r\n\r\n");
-            assert!(time_until_closed(&mut stream, latency_limit(Duration::from_secs(2))).is_some());
+            assert!(time_until_closed(&mut stream, rejection_limit()).is_some());
         }
     });
     let seconds = usize::try_from(start.elapsed().as_secs()).expect("seconds fit in usize");
@@ -407,7 +413,7 @@ fn bad_frames_after_hello_close_the_connection() {
         for (case, bytes) in &bad {
             let mut connection = Connection::open(spec.client, CELL).expect("handshake failed");
             connection.stream.write_all(bytes).expect("send failed");
-            let closed = time_until_closed(&mut connection.stream, latency_limit(Duration::from_secs(2)));
+            let closed = time_until_closed(&mut connection.stream, rejection_limit());
             assert!(closed.is_some(), "{case} was not rejected");
         }
     }
@@ -472,10 +478,7 @@ fn bad_peer_frames_close_connection_and_non_members_are_ignored() {
         for (case, bytes) in &bad {
             let mut stream = connect_as_peer(&cluster, to, 9);
             stream.write_all(bytes).expect("send failed");
-            assert!(
-                time_until_closed(&mut stream, latency_limit(Duration::from_secs(2))).is_some(),
-                "{case} was not rejected"
-            );
+            assert!(time_until_closed(&mut stream, rejection_limit()).is_some(), "{case} was not rejected");
         }
         // Well-formed messages from a non-member are read and ignored.
         let mut stream = connect_as_peer(&cluster, to, 9);

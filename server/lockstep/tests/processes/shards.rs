@@ -186,9 +186,9 @@ fn commands_reject_endpoints_of_different_clusters() {
     assert!(!cli.path("backup").exists());
 }
 
-/// With two of three nodes down, a command waits for one timeout, not one per cell.
+/// Two of three nodes are down. If latency is checked, a command may wait for one timeout, not one per cell.
 #[test]
-fn outage_is_reported_quickly_regardless_of_cell_count() {
+fn commands_report_an_outage_of_several_cells() {
     let mut cluster = start_cluster(3, layout(4, 1));
     let cli = Cli::of(&cluster);
     // Right after a leader crash, `status` reports the new leader.

@@ -49,8 +49,9 @@ fn rolling_restart_fails_no_call_and_loses_no_session() {
     cluster.assert_converged(CELL);
 }
 
+/// If latency is checked, they must leave before their silence timeout.
 #[test]
-fn clients_leave_a_frozen_leader_before_their_silence_timeout() {
+fn clients_leave_a_frozen_leader_and_keep_their_locks() {
     // The margin is wide, because other tests share the machine.
     Trial { rounds: 3, margin: Duration::from_millis(450), ..Trial::default() }.freeze(3);
 }

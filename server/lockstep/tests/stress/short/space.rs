@@ -18,10 +18,10 @@ use crate::cli::{Cli, await_stdout, expect_exit};
 use crate::cluster::{NodeSpec, config, free_port};
 use crate::connection::{Connection, leader};
 use crate::process::Process;
-use crate::support::PROGRAM;
 use crate::support::filler::Filler;
 use crate::support::session::{RawSession, holders};
 use crate::support::worker::Worker;
+use crate::support::{PROGRAM, short_ttl_s};
 use crate::{WAIT_TIMEOUT, directory, wait_until};
 
 const CELL: CellId = CellId(0);
@@ -29,8 +29,8 @@ const CELL: CellId = CellId(0);
 const DISK_BYTES: u64 = 16 << 20;
 /// Lower bound on the bytes that one `Filler::fill` call writes.
 const FILLED_BYTES: u64 = 64 << 10;
-/// TTL of the session that must survive the full disk.
-const TTL: Duration = Duration::from_secs(2);
+/// Interval between the keep-alives of the session that must survive the full disk.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(200);
 const HELD: &str = "/ls/space/held";
 /// Time allowed to notice a change in free space. The node checks once per second.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -115,7 +115,7 @@ fn keep_alive(connection: &mut Connection, session: &RawSession) {
 fn outlast(mut command: Process, connection: &mut Connection, session: &RawSession) -> Process {
     wait_until("the command ends", WAIT_TIMEOUT, || {
         keep_alive(connection, session);
-        command.wait(TTL / 10)
+        command.wait(KEEP_ALIVE_INTERVAL)
     });
     command
 }
@@ -159,7 +159,7 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     let mut connection = connect();
     let mut worker = Worker::new(CELL, "/ls/space/worker");
     worker.work(&mut connection, 10);
-    let ttl_ms = u32::try_from(latency_limit(TTL).as_millis()).expect("a short TTL");
+    let ttl_ms = short_ttl_s(2) * 1_000;
     let mut holder = RawSession::open(&mut connection, "holder", ttl_ms);
     let token = holder.lock(&mut connection, HELD, b"");
 
@@ -179,12 +179,12 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     assert_eq!(worker.step(&mut connection).expect_err("the disk is full").to_string(), "NO_SPACE");
     assert!(is_low_on_space(&mut connection));
 
-    // Keep-alives and reads keep working. This outlasts the TTL only if latency is checked.
+    // Keep-alives and reads keep working for longer than the TTL.
     for _ in 0..6 {
         assert_rejects_new_work(&mut connection, &mut holder);
         keep_alive(&mut connection, &holder);
         assert_eq!(holders(&mut connection, HELD), [(holder.id, token)]);
-        std::thread::sleep(TTL / 4);
+        std::thread::sleep(Duration::from_millis(u64::from(ttl_ms / 4)));
     }
     let lock = "lock /ls/space/new -- true";
     expect_exit(outlast(cli.spawn(lock), &mut connection, &holder), 74, "the cluster's disks are full");
