@@ -29,7 +29,7 @@ fn await_health(cli: &Cli, options: &str, code: i32, text: &str) -> Output {
 }
 
 #[test]
-fn health_reports_state_by_exit_code_within_timeout() {
+fn health_reports_state_by_exit_code() {
     let mut cluster = Cluster::format(3, layout(10, 2), "");
     let endpoint = cluster.nodes[0].client;
     let victim = cluster.nodes[1].client;

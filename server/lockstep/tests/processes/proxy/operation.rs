@@ -164,7 +164,7 @@ fn flood_from_the_same_address_does_not_affect_a_verified_caller() {
 }
 
 #[test]
-fn scrapes_from_many_connections_do_not_delay_a_verified_caller() {
+fn scrapes_from_many_connections_do_not_starve_a_verified_caller() {
     let dev = dev();
     let scrapes = "GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(100);
     run(async {
