@@ -49,7 +49,7 @@ fn rolling_restart_fails_no_call_and_loses_no_session() {
     cluster.assert_converged(CELL);
 }
 
-/// If latency is checked, they must leave before their silence timeout.
+/// If latency is checked, the clients must leave before their silence timeout.
 #[test]
 fn clients_leave_a_frozen_leader_and_keep_their_locks() {
     // The margin is wide, because other tests share the machine.
