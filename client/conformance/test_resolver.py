@@ -9,7 +9,7 @@ import time
 import pytest
 
 from application import TTL, undisturbed
-from cluster import HOST, NODES, PROXIES, Cluster, host_name
+from cluster import HOST, NODES, PROXIES, Cluster, host_name, wait_until
 from driver import LANGUAGES, NATIVE
 from firewall import private_network
 
@@ -18,6 +18,8 @@ NO_SUCH_NAME = 3
 TYPE_A = 1
 # The JVM caches a name for this long.
 JAVA_CACHE_SECONDS = 30
+# A client looks up the servers that it has not used in the background, soon after its first call.
+FIRST_LOOKUP_SECONDS = 2
 
 
 class Query(socketserver.BaseRequestHandler):
@@ -32,6 +34,7 @@ class Query(socketserver.BaseRequestHandler):
         answers = []
         if code == 0 and int.from_bytes(question[-4:-2]) == TYPE_A:
             answers.append(struct.pack(">HHHIH4B", 0xC00C, TYPE_A, 1, 0, 4, *map(int, HOST.split("."))))
+            self.server.resolved.add(question[1 : 1 + question[0]].decode())
         header = query[:2] + struct.pack(">5H", 0x8180 | code, 1, len(answers), 0, 0)
         connection.sendto(b"".join([header, question, *answers]), self.client_address)
 
@@ -40,6 +43,8 @@ class Query(socketserver.BaseRequestHandler):
 def dns():
     with private_network({}), socketserver.UDPServer(("127.0.0.1", 53), Query) as server:
         server.fault = None
+        # The first label of each name that it has resolved.
+        server.resolved = set()
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
         server.shutdown()
@@ -64,11 +69,13 @@ def test_servers_restart_during_an_outage_of_dns(dns, cluster, name, language, f
     configuration.write_text("nameserver 127.0.0.1\n")
     proxies = ",".join(cluster.addresses[proxy].replace(HOST, host_name(proxy)) for proxy in PROXIES)
     settings = {"files": {"/etc/resolv.conf": configuration}, "PROXY": proxies, "nodes": NODES[:1]}
+    servers = NODES if language in NATIVE else PROXIES
     with undisturbed(cluster, name, [language], **settings):
+        wait_until(lambda: dns.resolved.issuperset(servers), "a server has not been looked up", FIRST_LOOKUP_SECONDS)
         dns.fault = fault
         time.sleep(JAVA_CACHE_SECONDS if language == "java" else 0)
         # Each outage outlasts the TTL, so the client needs a server to which it has never connected.
-        for server in NODES if language in NATIVE else PROXIES:
+        for server in servers:
             with cluster.killed(server):
                 time.sleep(TTL)
             cluster.await_health()
