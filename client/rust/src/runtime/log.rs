@@ -2,7 +2,7 @@
 //! loss.
 //!
 //! A `tracing` subscriber usually writes on the thread that logs, and blocks while its pipe is full. The rest
-//! of this crate therefore logs only with [`log!`].
+//! of this crate therefore logs only with `log!`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
