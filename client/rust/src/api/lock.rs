@@ -233,6 +233,7 @@ impl Lock {
     /// # Errors
     /// Fails if the options are invalid, or the cluster does not respond within
     /// [`Config::call_timeout`](crate::Config::call_timeout) or a nonzero [`Lock::wait`].
+    /// It can also fail if its session ends during the call, for example just after an outage.
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(&self) -> Result<Option<LockGuard>, Error> {
         match self.acquire_all(Duration::ZERO).await {
