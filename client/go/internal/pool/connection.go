@@ -53,7 +53,7 @@ func connect(l *lane) (*Connection, error) {
 	ctx, cancel := context.WithTimeout(a.pool.open, connectTimeout)
 	defer cancel()
 	port := cmp.Or(a.proxy.url.Port(), a.proxy.url.Scheme)
-	tcp, err := new(net.Dialer).DialContext(ctx, "tcp", net.JoinHostPort(a.ip, port))
+	tcp, err := raceConnect(ctx, net.JoinHostPort(a.ip, port))
 	if err != nil {
 		return nil, err
 	}

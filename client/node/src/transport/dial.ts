@@ -1,11 +1,18 @@
 //! Opens one connection. A dial belongs to its pool, so the timeout of a call never discards a handshake.
+//!
+//! A dial opens sockets until one connects, and closes the others. A balancer may route each to another host, whereas
+//! the kernel's retransmissions all go to the same one. See docs/design/http-clients.md.
 
 import * as net from "node:net";
 import * as tls from "node:tls";
 import { type Connection, Http1Connection, Http2Connection, type Owner } from "./connection.js";
 
-/** Replacing an unanswered connect discards no work, and the kernel's own repeats become too rare. */
-const CONNECT_TIMEOUT_MS = 4_000;
+/** The mean time between a dial's sockets, until it backs off. */
+const RACE_INTERVAL_MS = 250;
+const RACE_BACKOFF_AFTER_MS = 3_000;
+const RACE_BACKOFF_INTERVAL_MS = 2_000;
+/** Another socket replaces the second oldest. */
+const SOCKETS_MAX = 3;
 const DIAL_TIMEOUT_MS = 20_000;
 
 /** One IP address of a proxy. */
@@ -20,31 +27,61 @@ export function hostOf(url: URL): string {
 }
 
 export class Dial {
-  readonly startedAtMs = performance.now();
+  /** When the handshake started, or infinity while no socket has connected. */
+  connectedAtMs = Number.POSITIVE_INFINITY;
   /** Resolves to `undefined` if the dial times out or is cancelled. */
   readonly result: Promise<Connection | undefined>;
-  readonly #socket: net.Socket;
+  readonly #startedAtMs = performance.now();
+  /** The first is the winner, or else the oldest, whose path may only be slow. Only its failure ends the dial. */
+  #sockets: net.Socket[] = [];
+  #raceTimer: NodeJS.Timeout | undefined;
   #isCancelled = false;
 
   constructor(target: Target, secureContext: tls.SecureContext, owner: Owner) {
-    const socket = connect(target, secureContext).setNoDelay().unref();
-    this.#socket = socket;
-    const timers = [
-      setTimeout(() => socket.connecting && this.cancel(), CONNECT_TIMEOUT_MS).unref(),
-      setTimeout(() => this.cancel(), DIAL_TIMEOUT_MS).unref(),
-    ];
-    this.result = establish(target.url, socket, owner)
+    const timeout = setTimeout(() => this.cancel(), DIAL_TIMEOUT_MS).unref();
+    this.result = new Promise<Connection>((resolve, reject) => {
+      const open = () => {
+        if (this.#sockets.length === SOCKETS_MAX) this.#sockets.splice(1, 1)[0]?.destroy();
+        const socket = connect(target, secureContext).setNoDelay().unref();
+        this.#sockets.push(socket);
+        socket.once("connect", () => this.#onConnected(socket));
+        establish(target.url, socket, owner).then(resolve, (error) => {
+          if (socket === this.#sockets[0]) reject(error);
+        });
+        this.#raceTimer = setTimeout(open, this.#raceDelayMs()).unref();
+      };
+      open();
+    })
       .catch((error) => {
-        socket.destroy();
+        this.#endRace();
         if (this.#isCancelled) return undefined;
         throw error;
       })
-      .finally(() => timers.forEach(clearTimeout));
+      .finally(() => clearTimeout(timeout));
   }
 
   cancel(): void {
     this.#isCancelled = true;
-    this.#socket.destroy();
+    this.#endRace();
+  }
+
+  /** A socket starts TLS in its own `connect` event, so the losers send nothing. */
+  #onConnected(winner: net.Socket): void {
+    this.connectedAtMs = performance.now();
+    this.#endRace(winner);
+    this.#sockets = [winner];
+  }
+
+  #endRace(winner?: net.Socket): void {
+    clearTimeout(this.#raceTimer);
+    for (const socket of this.#sockets) {
+      if (socket !== winner) socket.destroy();
+    }
+  }
+
+  #raceDelayMs(): number {
+    const isBackingOff = performance.now() - this.#startedAtMs >= RACE_BACKOFF_AFTER_MS;
+    return (isBackingOff ? RACE_BACKOFF_INTERVAL_MS : RACE_INTERVAL_MS) * (0.8 + 0.4 * Math.random());
   }
 }
 

@@ -9,7 +9,7 @@ import { Dial, type Target } from "./dial.js";
 import { type Exchange, SilenceError } from "./exchange.js";
 
 const DIALS_MAX = 4;
-/** A slow dial continues, but its path may be dead, so this many more may start beside it. */
+/** A slow handshake continues, but its path may be dead, so this many more dials may start beside it. */
 const EXTRA_DIALS_MAX = 2;
 
 export class Pool {
@@ -98,7 +98,7 @@ export class Pool {
     if (this.#queuedCount === 0) return false;
     const width = this.#expectsHttp2 ? 1 : DIALS_MAX;
     const slowBeforeMs = performance.now() - this.#settings.attemptTimeoutMs;
-    const recent = [...this.#dials].filter((dial) => dial.startedAtMs > slowBeforeMs);
+    const recent = [...this.#dials].filter((dial) => dial.connectedAtMs > slowBeforeMs);
     return (
       recent.length < Math.min(width, this.#queuedCount) && this.#dials.size < DIALS_MAX + EXTRA_DIALS_MAX
     );

@@ -20,6 +20,7 @@ import javax.net.ssl.SSLSocketFactory;
  */
 final class Connection {
     private final byte[] buffer = new byte[2_048];
+    private final ConnectRace race = new ConnectRace();
     private int position;
     private int end;
     private Socket socket;
@@ -37,13 +38,14 @@ final class Connection {
     boolean isRetired;
 
     /** Blocks until the connection is ready or closed. {@code tls} is null for plaintext. */
-    void open(String host, InetSocketAddress target, Supplier<SSLSocketFactory> tls) throws IOException {
+    void open(String host, InetSocketAddress target, Supplier<SSLSocketFactory> tls, Deadline silentSince)
+            throws IOException {
         address = target.getAddress();
-        channel = SocketChannel.open();
+        channel = race.run(target, silentSince);
         if (isClosed) {
             channel.close();
         }
-        channel.connect(target);
+        channel.configureBlocking(true);
         socket = channel.socket();
         socket.setTcpNoDelay(true);
         if (tls != null) {
@@ -104,6 +106,11 @@ final class Connection {
         return position < end ? buffer[position++] & 0xff : -1;
     }
 
+    /** Whether its TCP connect to that address is unanswered. */
+    boolean isConnectingTo(InetAddress other) {
+        return channel == null && other.equals(address);
+    }
+
     boolean isClosed() {
         return isClosed;
     }
@@ -111,12 +118,9 @@ final class Connection {
     /** Skips the closing alert of TLS, which could block. */
     void close() {
         isClosed = true;
-        try {
-            if (channel != null) {
-                channel.close();
-            }
-        } catch (IOException error) {
-            // The descriptor is freed regardless.
+        race.cancel();
+        if (channel != null) {
+            ConnectRace.close(channel);
         }
     }
 

@@ -122,7 +122,7 @@ final class Pool {
         });
         var timeout = Background.at(Deadline.after(DIAL_TIMEOUT), connection::close);
         try {
-            connection.open(host, new InetSocketAddress(connection.address, port), tls);
+            open(connection, connection.address);
             return connection;
         } catch (IOException | RuntimeException error) {
             discard(connection);
@@ -307,7 +307,7 @@ final class Pool {
             if (mutex.get(() -> reuseParked(address))) {
                 connection.close();
             } else {
-                connection.open(host, new InetSocketAddress(address, port), tls);
+                open(connection, address);
             }
             put(connection);
         } catch (IOException | RuntimeException error) {
@@ -315,6 +315,15 @@ final class Pool {
             connection.close();
             mutex.run(() -> onDialFailure(connection, new IOException("cannot connect: " + why, error)));
         }
+    }
+
+    /** The dials to one address back off together, because the pool keeps adding some while none is answered. */
+    private void open(Connection connection, InetAddress address) throws IOException {
+        Deadline silentSince = mutex.get(() -> dialing.stream()
+            .filter(dial -> dial.isConnectingTo(address))
+            .map(dial -> dial.since)
+            .reduce(Deadline.now(), Deadline::min));
+        connection.open(host, new InetSocketAddress(address, port), tls, silentSince);
     }
 
     /** Describes a failed dial. {@code address} is null if the proxy's name was not resolved. */

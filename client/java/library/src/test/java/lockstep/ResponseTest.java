@@ -56,7 +56,7 @@ class ResponseTest {
     private static Result read(String text) throws IOException {
         var connection = new Connection();
         try (var listener = new ServerSocket(0, 1, InetAddress.getByName("127.0.0.1"))) {
-            connection.open("127.0.0.1", (InetSocketAddress) listener.getLocalSocketAddress(), null);
+            connection.open("127.0.0.1", (InetSocketAddress) listener.getLocalSocketAddress(), null, Deadline.now());
             Background.POOL.execute(() -> {
                 try (Socket server = listener.accept()) {
                     server.getOutputStream().write(text.replace("\n", "\r\n").getBytes(UTF_8));

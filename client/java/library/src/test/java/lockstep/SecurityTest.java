@@ -209,7 +209,7 @@ class SecurityTest {
         var target = new InetSocketAddress("127.0.0.17", Integer.parseInt(proxy.split(":")[1]));
         var tls = new TlsFiles(directory.resolve("certs/ca.crt"), null, null);
         var connection = new Connection();
-        var error = assertThrows(IOException.class, () -> connection.open("other.example.com", target, tls));
+        var error = assertThrows(IOException.class, () -> connection.open("other.example.com", target, tls, Deadline.now()));
         connection.close();
         assertTrue(Tls.diagnose(error).contains("host name"), error.toString());
     }
