@@ -24,10 +24,11 @@ use super::outage;
 use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::{defer_stderr, print_stderr};
-use crate::process::child::{self, Lease, Task};
+use crate::process::child::{self, Lease, RunError, Task};
 use crate::process::process_tree::proc_matches_pid_namespace;
 use crate::process::reexec::exit_with_sigint;
 use crate::process::signals::ForwardedSignals;
+use crate::process::supervisor::signal_exit_code;
 
 /// Time allowed for a cancellation to reach the cell.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(200);
@@ -98,7 +99,8 @@ pub struct ElectArgs {
     /// Campaign again after losing leadership or after an outage, until SIGINT, SIGTERM or SIGQUIT.
     ///
     /// Exits with 70 if a different cluster takes over the endpoints, because its fences may be lower, or if
-    /// a term's fence is not above the previous one.
+    /// a term's fence is not above the previous one. Exits with 76 if it cannot confirm that the command has
+    /// ended.
     #[arg(long)]
     again: bool,
     #[command(flatten)]
@@ -207,7 +209,7 @@ async fn run_once(
             if signal == Signal::INT {
                 exit_with_sigint();
             }
-            return Ok(RunOutcome::Code(u8::try_from(128 + signal.as_raw()).unwrap_or(exit::FAILED)));
+            return Ok(RunOutcome::Code(signal_exit_code(signal.as_raw())));
         }
     };
     let fence = holds[0].fence().ok().map(|fence| fence.0);
@@ -247,7 +249,25 @@ async fn run_once(
             is_interrupted = finished.is_interrupted;
             RunOutcome::Code(finished.code)
         }
-        Err(error) => {
+        Err(RunError::MayBeRunning) => {
+            print_stderr(
+                "the command may still be running, so no lock is released before its session expires; \
+                 after that, only fencing protects the resource",
+            );
+            // Dropping the holds would release them. Their keep-alives end with this process, so the outcome
+            // must not be `Lost`, after which an election campaigns again.
+            std::mem::forget(holds);
+            return Ok(RunOutcome::Code(exit::LOST));
+        }
+        Err(RunError::TooLate) => {
+            print_stderr("the command was not started, because the lock was lost or about to expire");
+            RunOutcome::Lost
+        }
+        Err(RunError::Cancelled(signal)) => {
+            is_interrupted = signal == Signal::INT;
+            RunOutcome::Code(signal_exit_code(signal.as_raw()))
+        }
+        Err(RunError::Start(error)) => {
             print_stderr(&format!("cannot run {}: {error}", args.command[0].display()));
             RunOutcome::Code(if error.kind() == std::io::ErrorKind::NotFound {
                 exit::NOT_FOUND
@@ -414,8 +434,7 @@ fn environment(names: &[String], holds: &[Hold]) -> Vec<(String, String)> {
 }
 
 fn variables(guard: &Hold) -> Vec<(&'static str, String)> {
-    // A hold past its deadline exposes no token. The command is then stopped immediately and must not see one
-    // either.
+    // A hold past its deadline exposes no token. The command is then not started.
     let number =
         |token: Result<lockstep_wire::FencingToken, Error>| token.map_or(String::new(), |it| it.to_string());
     vec![

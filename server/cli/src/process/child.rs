@@ -13,9 +13,9 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use lockstep_client::clock::Time;
 use lockstep_client::{LossReason, clock};
-use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
@@ -24,7 +24,7 @@ use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::process_tree::{become_subreaper, kill_all, own_group};
+use super::process_tree::{become_subreaper, is_shortage, kill_all, own_group};
 use super::reexec::self_command;
 use super::signals::ForwardedSignals;
 use super::supervisor::{Report, Request};
@@ -73,32 +73,63 @@ pub(crate) struct Outcome {
     pub(crate) has_yielded: bool,
 }
 
+/// Why a command has no [`Outcome`].
+#[derive(Debug)]
+pub(crate) enum RunError {
+    /// The command could not be started.
+    Start(io::Error),
+    /// The command was not started, because this signal arrived first.
+    Cancelled(Signal),
+    /// The command was not started, because the lock was lost or about to expire.
+    TooLate,
+    /// The command was sent SIGKILL, but some of its processes may remain. The lock must not be released.
+    MayBeRunning,
+}
+
+impl From<io::Error> for RunError {
+    fn from(error: io::Error) -> RunError {
+        RunError::Start(error)
+    }
+}
+
 /// Runs a command under a lease until it and the rest of its process group have exited.
 pub(crate) async fn run(
     task: &Task,
     lease: &impl Lease,
     forwarded: &mut ForwardedSignals,
-) -> io::Result<Outcome> {
+) -> Result<Outcome, RunError> {
     let started = Instant::now();
     loop {
         match attempt(task, lease, forwarded).await {
-            Err(error) if is_shortage(&error) && started.elapsed() < SHORTAGE_TIMEOUT => {
+            Err(RunError::Start(error)) if is_shortage(&error) && started.elapsed() < SHORTAGE_TIMEOUT => {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                if clock::until(lease.safe_until()) <= task.margin {
-                    return Err(error);
-                }
+                check_start(task.margin, lease, forwarded)?;
             }
             outcome => return outcome,
         }
     }
 }
 
-fn is_shortage(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::AGAIN | Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+/// Fails if the command must no longer start.
+fn check_start(
+    margin: Duration,
+    lease: &impl Lease,
+    forwarded: &mut ForwardedSignals,
+) -> Result<(), RunError> {
+    if let Some(signal) = forwarded.next().now_or_never() {
+        return Err(RunError::Cancelled(signal));
+    }
+    if clock::until(lease.safe_until()) <= margin {
+        return Err(RunError::TooLate);
+    }
+    Ok(())
 }
 
-/// Fails only if the command has not started.
-async fn attempt(task: &Task, lease: &impl Lease, forwarded: &mut ForwardedSignals) -> io::Result<Outcome> {
+async fn attempt(
+    task: &Task,
+    lease: &impl Lease,
+    forwarded: &mut ForwardedSignals,
+) -> Result<Outcome, RunError> {
     let (mut supervisor, stream) = start(task).await?;
     let outcome = monitor(stream, task.margin, lease, forwarded).await;
     let _ = supervisor.wait();
@@ -162,8 +193,9 @@ async fn monitor(
     margin: Duration,
     lease: &impl Lease,
     forwarded: &mut ForwardedSignals,
-) -> io::Result<Outcome> {
-    let supervisor = socket_peercred(&stream)?.pid;
+) -> Result<Outcome, RunError> {
+    check_start(margin, lease, forwarded)?;
+    let supervisor = socket_peercred(&stream).map_err(io::Error::from)?.pid;
     let (reports, mut requests) = stream.into_split();
     let mut reports = BufReader::new(reports).lines();
     let lost = lease.lost();
@@ -204,7 +236,14 @@ async fn monitor(
                 Some(Report::Message(message)) => print_stderr(&message),
                 Some(Report::Started(id)) => group = id,
                 Some(Report::WantsTerminal) => wants_terminal = true,
-                Some(Report::Failed(errno)) => return Err(io::Error::from_raw_os_error(errno)),
+                Some(Report::Failed(errno)) => return Err(io::Error::from_raw_os_error(errno).into()),
+                Some(Report::TooLate) => return Err(RunError::TooLate),
+                Some(Report::MayBeRunning) => {
+                    if let Some(terminal) = &terminal {
+                        terminal.reclaim().await;
+                    }
+                    return Err(RunError::MayBeRunning);
+                }
                 Some(Report::Ended { code, is_interrupted, is_stopped }) => {
                     if let Some(terminal) = &terminal {
                         terminal.reclaim().await;
@@ -220,9 +259,14 @@ async fn monitor(
                     return Ok(Outcome { code, is_interrupted, is_stopped, has_yielded });
                 }
                 None => {
-                    let is_dead = kill_all(group).await;
-                    let outcome = if is_dead { "was killed" } else { "could not be killed" };
-                    print_stderr(&format!("supervisor process exited unexpectedly; the command {outcome}"));
+                    if !kill_all(group).await {
+                        print_stderr(
+                            "supervisor process exited unexpectedly; \
+                             cannot confirm that SIGKILL has ended the command",
+                        );
+                        return Err(RunError::MayBeRunning);
+                    }
+                    print_stderr("supervisor process exited unexpectedly; the command was killed");
                     return Ok(Outcome {
                         code: exit::LOST,
                         is_interrupted: false,
@@ -231,7 +275,10 @@ async fn monitor(
                     });
                 }
             },
-            signal = forwarded.next() => request(&mut requests, Request::Forward(signal.as_raw())).await,
+            // Until the command has started, a signal stays pending, so that it can cancel another attempt.
+            signal = forwarded.next(), if group != 0 => {
+                request(&mut requests, Request::Forward(signal.as_raw())).await;
+            }
             _ = suspended.recv() => print_stderr("cannot suspend a command that holds a lock"),
             reason = &mut lost, if !is_lost => {
                 is_lost = true;
@@ -401,7 +448,7 @@ mod tests {
         Task { command, margin }: Task,
         lease: &FakeLease,
         forwarded: &mut ForwardedSignals,
-    ) -> io::Result<Outcome> {
+    ) -> Result<Outcome, RunError> {
         let (local, remote) = UnixStream::pair()?;
         let (outcome, supervised) = tokio::join!(
             monitor(local, margin, lease, forwarded),
@@ -551,7 +598,24 @@ mod tests {
     async fn missing_command_is_an_error() {
         let task = Task { command: Command::new("/nonexistent/command"), margin: Duration::from_millis(100) };
         let error =
-            run(task, &FakeLease::lasting(1_000), &mut ForwardedSignals::new().unwrap()).await.unwrap_err();
-        assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+            run(task, &FakeLease::lasting(60_000), &mut ForwardedSignals::new().unwrap()).await.unwrap_err();
+        assert!(
+            matches!(&error, RunError::Start(error) if error.kind() == io::ErrorKind::NotFound),
+            "{error:?}"
+        );
+    }
+
+    /// The deadline can pass on its way to a supervisor that is slow to start.
+    #[tokio::test]
+    async fn supervisor_starts_no_command_that_it_would_have_to_stop() {
+        let soon = clock::now().plus_ms(1_000);
+        for first in [Request::Deadline(clock::now()), Request::Deadline(soon), Request::Kill] {
+            let (mut local, remote) = UnixStream::pair().unwrap();
+            local.write_all(first.to_string().as_bytes()).await.unwrap();
+            let Task { command, margin } = shell("true", 1_000);
+            supervise(remote, command, margin, SupervisorOptions::default()).await.unwrap();
+            let line = BufReader::new(local).lines().next_line().await.unwrap();
+            assert_eq!(line.as_deref().and_then(Report::parse), Some(Report::TooLate), "{first:?}");
+        }
     }
 }

@@ -4,9 +4,12 @@
 //! signalled.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use procfs::process as proc;
+use procfs::{ProcError, process as proc};
+use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, child_subreaper, getpid, kill_process, kill_process_group, set_child_subreaper,
 };
@@ -56,14 +59,17 @@ impl ProcessTree {
         processes.iter().filter(is_member).cloned().collect()
     }
 
-    /// Kills every process in the tree and returns whether none remain.
+    /// Kills every process in the tree and returns whether a scan has confirmed that none remain.
     pub(crate) fn kill(self) -> bool {
+        // This comes first, because it works without `/proc`.
+        let _ = Pid::from_raw(self.group).map(|group| kill_process_group(group, Signal::KILL));
         for _ in 0..SCANS_MAX {
             if self.is_subreaper {
                 kill_orphans();
             }
             let before = children();
-            let members = self.members(&processes().collect::<Vec<_>>());
+            let Some(processes) = scan() else { return false };
+            let members = self.members(&processes);
             if members.is_empty() && self.new_child(&before).is_none() {
                 return true;
             }
@@ -116,18 +122,18 @@ pub(crate) fn become_subreaper() -> bool {
     set_child_subreaper(Some(getpid())).is_ok()
 }
 
-/// Kills a command's process tree after its supervisor has died. Returns whether no process remains.
+/// Kills a command's process tree after its supervisor has died. Returns whether its end is confirmed.
 pub(crate) async fn kill_all(group: i32) -> bool {
     let is_subreaper = child_subreaper().is_ok_and(|reaper| reaper.is_some());
     let start = Instant::now();
     let tree = ProcessTree { group, is_subreaper };
-    while start.elapsed() < KILL_TIMEOUT {
-        if tree.kill() {
-            return true;
+    while !tree.kill() {
+        if start.elapsed() >= KILL_TIMEOUT {
+            return false;
         }
         tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
-    false
+    true
 }
 
 /// Fields of `/proc/PID/stat`. A group or session created outside the PID namespace is 0, which rustix's
@@ -144,7 +150,8 @@ pub(crate) struct ProcessStat {
 /// Returns whether `/proc` belongs to this process's PID namespace. Otherwise a command's processes cannot be
 /// tracked.
 pub(crate) fn proc_matches_pid_namespace() -> bool {
-    proc::Process::myself().is_ok_and(|own| own.pid == getpid().as_raw_nonzero().get())
+    // Reading a link needs no descriptor, so a shortage cannot change the answer.
+    std::fs::read_link("/proc/self").is_ok_and(|own| own == Path::new(&std::process::id().to_string()))
 }
 
 pub(crate) fn own_stat() -> Option<ProcessStat> {
@@ -164,6 +171,26 @@ fn session_of(pid: i32) -> Option<i32> {
 /// are alive.
 pub(crate) fn processes() -> impl Iterator<Item = (Process, ProcessStat)> {
     proc::all_processes().into_iter().flatten().filter_map(|process| process.ok()?.stat().ok()).map(from_stat)
+}
+
+/// Like [`processes`], but returns `None` if the list may be incomplete, for example for lack of descriptors.
+pub(crate) fn scan() -> Option<Vec<(Process, ProcessStat)>> {
+    let mut found = Vec::new();
+    for process in proc::all_processes().ok()? {
+        match process.and_then(|process| process.stat()) {
+            Ok(stat) => found.push(from_stat(stat)),
+            Err(ProcError::Io(error, _)) if is_shortage(&error) => return None,
+            // The process has exited, or is hidden.
+            Err(_) => {}
+        }
+    }
+    let own_pid = getpid().as_raw_nonzero().get();
+    found.iter().any(|(process, _)| process.pid == own_pid).then_some(found)
+}
+
+/// Returns whether the host is short of processes, descriptors or memory.
+pub(crate) fn is_shortage(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::AGAIN | Errno::MFILE | Errno::NFILE | Errno::NOMEM))
 }
 
 /// Reads one process, or returns `None` if it no longer exists.

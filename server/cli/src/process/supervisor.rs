@@ -32,7 +32,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::process_tree::{
     EXIT_POLL_INTERVAL, KILL_TIMEOUT, Process, ProcessStat, ProcessTree, become_subreaper, children, process,
-    processes, send_signal,
+    processes, scan, send_signal,
 };
 use super::reexec::self_command;
 use super::signals::ForwardedSignals;
@@ -109,6 +109,10 @@ pub(crate) enum Report {
     Started(i32),
     /// The command failed to start with this errno.
     Failed(i32),
+    /// The command was not started, because the lock was lost or about to expire.
+    TooLate,
+    /// The command was sent SIGKILL, but some of its processes may remain.
+    MayBeRunning,
     /// The command is blocked until it gets the terminal.
     WantsTerminal,
     /// All of the command's processes have exited.
@@ -128,6 +132,8 @@ impl fmt::Display for Report {
             Report::Message(message) => writeln!(f, "message {message}"),
             Report::Started(group) => writeln!(f, "started {group}"),
             Report::Failed(errno) => writeln!(f, "failed {errno}"),
+            Report::TooLate => writeln!(f, "too-late 0"),
+            Report::MayBeRunning => writeln!(f, "may-be-running 0"),
             Report::WantsTerminal => writeln!(f, "wants-terminal 0"),
             Report::Ended { code, is_stopped: true, .. } => writeln!(f, "stopped {code}"),
             Report::Ended { code, is_interrupted: true, .. } => writeln!(f, "interrupted {code}"),
@@ -146,6 +152,8 @@ impl Report {
             "message" => Some(Report::Message(number.to_owned())),
             "started" => Some(Report::Started(number.parse().ok()?)),
             "failed" => Some(Report::Failed(number.parse().ok()?)),
+            "too-late" => Some(Report::TooLate),
+            "may-be-running" => Some(Report::MayBeRunning),
             "wants-terminal" => Some(Report::WantsTerminal),
             "ended" => ended(false, false),
             "interrupted" => ended(true, false),
@@ -211,7 +219,13 @@ pub(crate) async fn supervise(
     let mut requests = BufReader::new(requests).lines();
     let mut sigchld = signal(SignalKind::child())?;
     let Ok(Some(first)) = requests.next_line().await else { return Ok(()) };
-    let Some(Request::Deadline(deadline)) = Request::parse(&first) else { return Ok(()) };
+    let deadline = match Request::parse(&first) {
+        Some(Request::Deadline(deadline)) if clock::until(deadline) > margin => deadline,
+        _ => {
+            report(&reports, &Report::TooLate);
+            return Ok(());
+        }
+    };
     let child = match command.process_group(0).spawn() {
         Ok(child) => child,
         Err(error) => {
@@ -260,7 +274,11 @@ pub(crate) async fn supervise(
     let code = group.code();
     let is_stopped = group.is_stopped;
     let is_interrupted = code == signal_exit_code(Signal::INT.as_raw()) && !group.has_exited();
-    report(&reports, &Report::Ended { code, is_interrupted, is_stopped });
+    if group.may_be_running {
+        report(&reports, &Report::MayBeRunning);
+    } else {
+        report(&reports, &Report::Ended { code, is_interrupted, is_stopped });
+    }
     // Reap the leader last: the holder needs the group to exist to reclaim the terminal.
     let disconnected = async { while let Ok(Some(_)) = requests.next_line().await {} };
     let _ = tokio::time::timeout(DISCONNECT_TIMEOUT, disconnected).await;
@@ -293,6 +311,8 @@ struct Group {
     /// The supervisor has started to terminate the command.
     is_stopped: bool,
     killed_at: Option<Instant>,
+    /// The supervisor has given up waiting for SIGKILL to take effect.
+    may_be_running: bool,
     /// When the leader's exit was detected.
     ended_at: Option<Instant>,
     is_linger_reported: bool,
@@ -317,6 +337,7 @@ impl Group {
             has_terminal: false,
             is_stopped: false,
             killed_at: None,
+            may_be_running: false,
             ended_at: None,
             is_linger_reported: false,
             waited_for: None,
@@ -361,7 +382,6 @@ impl Group {
 
     fn kill(&mut self) {
         self.killed_at.get_or_insert_with(Instant::now);
-        self.signal(Signal::KILL);
         self.tree().kill();
     }
 
@@ -447,7 +467,9 @@ impl Group {
         let own_pid = getpid().as_raw_nonzero().get();
         let leader = self.id.as_raw_nonzero().get();
         let before = children();
-        let processes: Vec<(Process, ProcessStat)> = processes().collect();
+        let Some(processes) = scan() else {
+            return vec![Process { pid: leader, name: "the group of the command".to_owned() }];
+        };
         let is_orphan = |(process, stat): &&(Process, ProcessStat)| {
             has_orphans && stat.is_dead && stat.parent == own_pid && process.pid != leader
         };
@@ -457,10 +479,6 @@ impl Group {
         }
         let members = self.tree().members(&processes).into_iter().map(|(member, _)| member);
         let mut members: Vec<Process> = members.collect();
-        // A scan that misses this process has failed, for example for lack of file descriptors.
-        if !processes.iter().any(|(process, _)| process.pid == own_pid) {
-            return vec![Process { pid: leader, name: "the group of the command".to_owned() }];
-        }
         if members.is_empty() {
             let new_child = self.tree().new_child(&before);
             members.extend(new_child.map(|pid| Process { pid, name: "a newly started process".to_owned() }));
@@ -477,22 +495,18 @@ impl Group {
 
     /// Returns whether all processes have exited or are unkillable. Reports lingering processes once.
     fn is_finished(&mut self, others: &[Process]) -> bool {
+        if self.ended_at.is_some() && others.is_empty() && !(self.has_hidden && self.has_hidden_members()) {
+            return true;
+        }
         if self.killed_at.is_some_and(|at| at.elapsed() > KILL_TIMEOUT) {
             let left =
                 if self.ended_at.is_none() { "the command".to_owned() } else { describe_processes(others) };
-            if self.ended_at.is_none() || !others.is_empty() {
-                self.messages.push(format!(
-                    "{left} (process group {}) could not be killed and is still running; only fencing \
-                     protects the resource now",
-                    self.id
-                ));
-            }
+            self.messages
+                .push(format!("cannot confirm that SIGKILL has ended {left} (process group {})", self.id));
+            self.may_be_running = true;
             return true;
         }
         let Some(ended_at) = self.ended_at else { return false };
-        if others.is_empty() && !(self.has_hidden && self.has_hidden_members()) {
-            return true;
-        }
         if !self.is_linger_reported && ended_at.elapsed() > LINGER_NOTICE_DELAY {
             self.is_linger_reported = true;
             self.messages.push(format!(
@@ -538,7 +552,7 @@ impl Group {
     }
 }
 
-fn signal_exit_code(signal: i32) -> u8 {
+pub(crate) fn signal_exit_code(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(exit::FAILED)
 }
 
@@ -566,7 +580,14 @@ mod tests {
         }
         for is_stopped in [true, false] {
             let ended = Report::Ended { code: 137, is_interrupted: false, is_stopped };
-            for report in [Report::Started(17), Report::Failed(2), Report::WantsTerminal, ended] {
+            for report in [
+                Report::Started(17),
+                Report::Failed(2),
+                Report::TooLate,
+                Report::MayBeRunning,
+                Report::WantsTerminal,
+                ended,
+            ] {
                 assert_eq!(Report::parse(report.to_string().trim_end()), Some(report));
             }
         }

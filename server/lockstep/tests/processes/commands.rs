@@ -15,7 +15,7 @@ use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
-use crate::cli::{Cli, await_stderr, await_stdout, expect_exit};
+use crate::cli::{Cli, await_stderr, await_stdout, expect_exit, number};
 use crate::cluster::{Cluster, free_port};
 use crate::connection::leader;
 use crate::dev::start_dev;
@@ -423,6 +423,16 @@ fn blocked_stderr_delays_no_start_release_or_exit() {
     cli.ok(TRY_LOCK);
 }
 
+/// Keeps a process from opening descriptors until the result is called.
+fn deny_descriptors(pid: u64) -> impl FnOnce() {
+    let pid = Pid::from_raw(pid.try_into().expect("a process id"));
+    let none = Rlimit { current: Some(0), ..getrlimit(Resource::Nofile) };
+    let before = prlimit(pid, Resource::Nofile, none).expect("lower the limit");
+    move || {
+        prlimit(pid, Resource::Nofile, before).expect("restore the limit");
+    }
+}
+
 /// Without descriptors, the supervisor cannot read `/proc`, which must not look as if no process remained.
 #[test]
 fn lock_outlasts_descendants_that_the_supervisor_cannot_see() {
@@ -430,13 +440,11 @@ fn lock_outlasts_descendants_that_the_supervisor_cannot_see() {
     let cli = Cli::of(&cluster);
     let script = format!("(until test -e end; do sleep 0.02; done) & echo $PPID; {AWAIT_GATE}");
     let holder = cli.spawn(&format!("lock {NAME} -- sh -c {script}"));
-    let supervisor = Pid::from_raw(printed_number(&holder).try_into().expect("a process id"));
-    let none = Rlimit { current: Some(0), ..getrlimit(Resource::Nofile) };
-    let before = prlimit(supervisor, Resource::Nofile, none).expect("lower the limit");
+    let restore = deny_descriptors(printed_number(&holder));
     cli.write("gate", "");
     await_stderr(&holder, "holding the lock for");
     cli.expect(TRY_LOCK, NOT_ACQUIRED, "");
-    prlimit(supervisor, Resource::Nofile, before).expect("restore the limit");
+    restore();
     cli.write("end", "");
     expect_exit(holder, 0, "");
 }
@@ -451,4 +459,80 @@ fn stopped_supervisor_still_kills_the_command_after_a_loss() {
     kill_process(supervisor, Signal::STOP).expect("stop the supervisor");
     cli.ok(&format!("revoke {NAME} {token} --force"));
     expect_exit(holder, LOST, "");
+}
+
+#[test]
+fn lock_is_left_to_expire_if_the_holder_cannot_confirm_the_kill() {
+    for command in ["lock", "elect --again"] {
+        let cluster = Cluster::start(1);
+        let cli = Cli::of(&cluster);
+        let holder = cli.spawn(&format!("{command} {NAME} --ttl 60s -- sh -c sleep 60 & echo $!; wait"));
+        let worker = printed_number(&holder);
+        let supervisor = child_of(holder.id());
+        // The supervisor reports the start before it handles this, so the holder then knows the group.
+        kill_process(child_of(supervisor.as_raw_pid().cast_unsigned()), Signal::TSTP).expect("suspend");
+        await_stderr(&holder, "cannot suspend");
+        let _ = deny_descriptors(holder.id().into());
+        kill_process(supervisor, Signal::KILL).expect("kill the supervisor");
+        expect_exit(holder, LOST, "may still be running");
+        assert!(!is_alive(worker));
+        cli.expect(TRY_LOCK, NOT_ACQUIRED, "");
+    }
+}
+
+#[test]
+fn other_locks_are_left_to_expire_if_the_supervisor_cannot_confirm_the_kill() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let script = "echo $LOCKSTEP_TOKEN; exec sleep 60";
+    let holder = cli.spawn(&format!("lock /ls/demo/first {NAME} --ttl 60s -- sh -c {script}"));
+    let token = printed_number(&holder);
+    let _ = deny_descriptors(child_of(holder.id()).as_raw_pid().cast_unsigned().into());
+    cli.ok(&format!("revoke /ls/demo/first {token} --force"));
+    expect_exit(holder, LOST, "may still be running");
+    cli.expect(TRY_LOCK, NOT_ACQUIRED, "");
+}
+
+/// Returns a `lockstep lock` that has just got the lock, but has no descriptors to start its command.
+fn grant_during_a_shortage(cli: &Cli) -> Process {
+    let first = cli.spawn(&format!("lock {NAME} -- sh -c echo $$; {AWAIT_GATE}"));
+    printed_number(&first);
+    let second = cli.spawn(&format!("lock {NAME} -- true"));
+    cli.await_count(NAME, "waiters_total", 1);
+    let _ = deny_descriptors(second.id().into());
+    cli.write("gate", "");
+    expect_exit(first, 0, "");
+    cli.await_count(NAME, "waiters_total", 0);
+    second
+}
+
+#[test]
+fn signal_during_a_shortage_cancels_the_start() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let holder = grant_during_a_shortage(&cli);
+    holder.signal(Signal::TERM);
+    expect_exit(holder, 143, "");
+    cli.ok(TRY_LOCK);
+}
+
+#[test]
+fn loss_before_the_start_is_reported_as_a_loss() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let holder = grant_during_a_shortage(&cli);
+    let token = number(&cli.json(&format!("get {NAME}"))["holders"][0]["token"]);
+    cli.ok(&format!("revoke {NAME} {token} --force"));
+    expect_exit(holder, LOST, "the command was not started");
+}
+
+#[test]
+fn lack_of_descriptors_is_not_blamed_on_a_pid_namespace() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let leader = cli.spawn(&format!("elect --again {NAME} -- sh -c echo $LOCKSTEP_TOKEN; exec sleep 60"));
+    let token = printed_number(&leader);
+    let _ = deny_descriptors(leader.id().into());
+    cli.ok(&format!("revoke {NAME} {token}"));
+    expect_exit(leader, 126, "Too many open files");
 }
