@@ -74,17 +74,19 @@ def tls_flags(name):
 
 
 class Cluster:
-    def __init__(self, directory, addresses=(), client_gid=None, nodes=NODES, files=None):
+    def __init__(self, directory, addresses=(), client_gid=None, nodes=NODES, files=None, cells=2):
         """`addresses` replace free ports. Workers and proxies run under `client_gid`, which a firewall can match.
 
         The servers and the operator's commands see `files`, as in `with_files`.
         """
         self._files = files
+        self._cells = cells
         self.directory = directory
         self.client_gid = client_gid
         self.nodes = nodes
         self.processes = {}
         self.proxy_endpoints = self.nodes
+        self.proxy_files = files
         ports = [f"{node}{port}" for node in self.nodes + SPARES for port in ("", "-peer", "-http")]
         with contextlib.ExitStack() as stack:
             self.addresses = {
@@ -138,7 +140,7 @@ class Cluster:
             timing.rebalance_delay_ms = 0
             listen.http = "{self.addresses[f"{node}-http"]}"
             tls = {{ ca = "certs/ca.crt", cert = "certs/{node}.crt", key = "certs/{node}.key", deny_list = "denied" }}
-            cluster = {{ members = [{self._members}], cells = 2, shards = 1, segment_mib = 4 }}
+            cluster = {{ members = [{self._members}], cells = {self._cells}, shards = 1, segment_mib = 4 }}
             {settings}
         """)
 
@@ -180,8 +182,8 @@ class Cluster:
     def close(self):
         self._kill(self.processes)
 
-    def _command(self, arguments, **options):
-        command = with_files(self._files, [BINARY, *shlex.split(arguments)])
+    def _command(self, arguments, files=None, **options):
+        command = with_files(files or self._files, [BINARY, *shlex.split(arguments)])
         return subprocess.Popen(command, cwd=self.directory, env=clean_environment(), text=True, **options)
 
     def run(self, arguments, check=True):
@@ -213,7 +215,7 @@ class Cluster:
     def _spawn_proxy(self, proxy, options=""):
         options += f" --listen {self.addresses[proxy]} --endpoints {self.join(self.proxy_endpoints)}"
         options += " --tls-deny-list denied-by-proxies"
-        self._spawn(proxy, f"proxy {options} {tls_flags('edge')}", group=self.client_gid)
+        self._spawn(proxy, f"proxy {options} {tls_flags('edge')}", files=self.proxy_files, group=self.client_gid)
 
     def respawn_proxy(self, proxy, options=""):
         """Replaces a proxy's process, without waiting until it is ready."""
@@ -258,7 +260,7 @@ class Cluster:
         """Runs a new cluster without TLS, whose servers are `dev` and `dev-proxy`. Yields its `operate`."""
         listen = f"--listen {self.addresses['dev']} --proxy-listen {self.addresses['dev-proxy']}"
         listen += f" --http-listen {self.addresses['dev-http']}"
-        self._spawn("dev", f"dev --replicas 1 --cells 2 --data dev {listen}")
+        self._spawn("dev", f"dev --replicas 1 --cells {self._cells} --data dev {listen}")
         try:
             self._await_proxy(f"http://{self.addresses['dev-proxy']}")
             yield lambda arguments: self.run(f"{arguments} --endpoints {self.addresses['dev']}")

@@ -167,8 +167,6 @@ def test_all_languages_recover_from_a_restore(cluster, services):
         service.worker.expect("lock", "lost")
         service.worker.ask("renew lease 200000", "error")
         service.worker.expect_no_fence("lease")
-        # A try makes only one attempt, which could still use the old session. A new campaign shows a new session.
-        cluster.await_waiters(f"{service.path}/leader", 1)
         assert "grace period" in service.worker.ask(f"acquire early {service.path}/lock exclusive try", "busy").text
         wait_until(lambda service=service: not service.leader.running, "a leader has outlasted the restore")
     # The long `max_lease` of the jobs does not delay the application's other locks.

@@ -10,7 +10,7 @@ import pytest
 
 from application import TTL, undisturbed
 from cluster import HOST, NODES, PROXIES, Cluster, host_name, wait_until
-from driver import LANGUAGES, NATIVE
+from driver import LANGUAGES, NATIVE, only
 from firewall import private_network
 
 SERVER_FAILURE = 2
@@ -51,12 +51,25 @@ def dns():
 
 
 @pytest.fixture
-def cluster(dns, tmp_path):
+def cells():
+    return 2
+
+
+@pytest.fixture
+def dns_files(tmp_path):
+    """The files that make a process use `dns`."""
+    configuration = tmp_path / "resolv.conf"
+    configuration.write_text("nameserver 127.0.0.1\n")
+    return {"/etc/resolv.conf": configuration}
+
+
+@pytest.fixture
+def cluster(dns, tmp_path, cells):
     """Its nodes advertise host names. The servers read these from a hosts file, and only the workers use DNS."""
     hosts = tmp_path / "server-hosts"
     hosts.write_text(f"{HOST} {' '.join(map(host_name, NODES))}\n")
     addresses = {node: f"{host_name(node)}:{7400 + number}" for number, node in enumerate(NODES)}
-    with contextlib.closing(Cluster(tmp_path, addresses, files={"/etc/hosts": hosts})) as cluster:
+    with contextlib.closing(Cluster(tmp_path, addresses, files={"/etc/hosts": hosts}, cells=cells)) as cluster:
         cluster.create()
         cluster.await_health()
         yield cluster
@@ -64,11 +77,9 @@ def cluster(dns, tmp_path):
 
 @pytest.mark.parametrize("fault", ["failing", "empty", "silent"])
 @pytest.mark.parametrize("language", LANGUAGES)
-def test_servers_restart_during_an_outage_of_dns(dns, cluster, name, language, fault):
-    configuration = cluster.directory / "resolv.conf"
-    configuration.write_text("nameserver 127.0.0.1\n")
+def test_servers_restart_during_an_outage_of_dns(dns, dns_files, cluster, name, language, fault):
     proxies = ",".join(cluster.addresses[proxy].replace(HOST, host_name(proxy)) for proxy in PROXIES)
-    settings = {"files": {"/etc/resolv.conf": configuration}, "PROXY": proxies, "nodes": NODES[:1]}
+    settings = {"files": dns_files, "PROXY": proxies, "nodes": NODES[:1]}
     servers = NODES if language in NATIVE else PROXIES
     with undisturbed(cluster, name, [language], **settings):
         wait_until(lambda: dns.resolved.issuperset(servers), "a server has not been looked up", FIRST_LOOKUP_SECONDS)
@@ -79,3 +90,20 @@ def test_servers_restart_during_an_outage_of_dns(dns, cluster, name, language, f
             with cluster.killed(server):
                 time.sleep(TTL)
             cluster.await_health()
+
+
+# With more cells, a proxy would look up the other nodes anyway, to connect to their leaders.
+@pytest.mark.parametrize("cells", [1])
+@only("go")
+def test_proxy_fails_over_during_an_outage_of_dns(dns, dns_files, cluster, start, name):
+    cluster.transfer_leadership(NODES[0])
+    with cluster.killed(PROXIES[0]):
+        cluster.proxy_endpoints = NODES[:1]
+        cluster.proxy_files = dns_files
+    worker = start(ttl=TTL, proxies=PROXIES[:1])
+    fence = worker.acquire("a", name)
+    time.sleep(FIRST_LOOKUP_SECONDS)
+    dns.fault = "failing"
+    with cluster.killed(NODES[0]):
+        time.sleep(TTL + 2)
+        worker.expect_held("a", fence)

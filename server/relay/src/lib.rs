@@ -318,6 +318,11 @@ impl Relay {
         cells.chain([self.discovery.deadline(), self.timers.first()]).flatten().min()
     }
 
+    /// Returns the addresses of all known nodes, to which a later action may connect.
+    pub fn address_book(&self) -> &AddressBook {
+        &self.book
+    }
+
     /// Returns the next action for the driver.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.discovery.poll_action().or_else(|| {

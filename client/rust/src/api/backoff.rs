@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockstep_client_core::Time;
+use lockstep_client_core::{LossReason, Time};
 use lockstep_wire::Status;
 
 use crate::error::{Error, ErrorKind};
@@ -57,10 +57,11 @@ impl Retries {
     /// Returns the error of the whole acquire, given that of its last attempt. "Not executed" must cover all
     /// attempts, because an earlier grant can have left a lock-delay or min-hold.
     pub(crate) fn conclude(&self, name: &str, error: Error) -> Error {
-        if !self.is_in_doubt {
-            return error;
-        }
         let last_error = match error {
+            Error::SessionEnded { reason, .. } if reason != LossReason::ClusterChanged => {
+                format!("the session ended: {reason}")
+            }
+            _ if !self.is_in_doubt => return error,
             Error::Unavailable { last_error, .. } => last_error,
             Error::Rejected { status: Status::QuotaExceeded, detail, .. } => detail,
             Error::NoSpace { .. } => {

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use lockstep_client_core::{AcquireOptions, Time, describe_ms};
+use lockstep_client_core::{AcquireOptions, LossReason, Time, describe_ms};
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
@@ -233,7 +233,10 @@ impl Lock {
     /// # Errors
     /// Fails if the options are invalid, or the cluster does not respond within
     /// [`Config::call_timeout`](crate::Config::call_timeout) or a nonzero [`Lock::wait`].
-    /// It can also fail if its session ends during the call, for example just after an outage.
+    ///
+    /// If the cluster reports that the session has ended, the try starts over in a new one. With a
+    /// [`Lock::min_hold`], it then fails with [`ErrorKind::OutcomeUnknown`] instead of returning `None`,
+    /// because its own first attempt may have started that min-hold.
     #[doc(alias = "try_lock")]
     pub async fn try_acquire(&self) -> Result<Option<LockGuard>, Error> {
         match self.acquire_all(Duration::ZERO).await {
@@ -338,6 +341,11 @@ impl Lock {
     ) -> Result<Hold, Error> {
         let host = self.client.host();
         let mut redirects = Redirects::default();
+        let is_try = queue_max.is_zero();
+        let retry_until =
+            if is_try { deadline.min(host.after(self.client.call_timeout())) } else { deadline };
+        // The error of a try that may have left a min-hold. "Busy" would claim that another client has run.
+        let mut doubtful = None;
         loop {
             let error = match self.try_one(name, mode, deadline, queue_max, retries).await {
                 Ok(hold) => return Ok(hold),
@@ -347,13 +355,19 @@ impl Lock {
             if self.client.is_closed() {
                 return Err(Error::Closed { operation: format!("acquiring {name}") });
             }
-            if queue_max.is_zero() || error.kind() == ErrorKind::Invalid {
+            if let Error::Busy { grace_left_ms: 0, .. } | Error::TimedOut { grace_left_ms: 0, .. } = error
+                && let Some(earlier) = doubtful
+            {
+                return Err(retries.conclude(name, earlier));
+            }
+            if (is_try && !is_session_gone(&error)) || error.kind() == ErrorKind::Invalid {
                 return Err(retries.conclude(name, error));
             }
-            let Some(delay) = retries.next_delay(&error, host.until(deadline)) else {
+            let Some(delay) = retries.next_delay(&error, host.until(retry_until)) else {
                 return Err(retries.conclude(name, error));
             };
             self.client.on_acquire_retried(name, &error);
+            doubtful = (is_try && self.timing.min_hold_ms > 0).then_some(error);
             host.sleep(delay).await;
         }
     }
@@ -429,6 +443,11 @@ impl Lock {
         // The reply can reveal a revoke or an ended session that the client had not seen yet.
         !matches!(released, Some(Err(error)) if error.is_loss())
     }
+}
+
+/// Whether an acquire's session no longer exists, and so holds nothing. One that is only unconfirmed may.
+fn is_session_gone(error: &Error) -> bool {
+    matches!(error, Error::SessionEnded { reason: LossReason::Ended(_) | LossReason::Unknown, .. })
 }
 
 /// Rounds up to milliseconds, saturating.

@@ -4,6 +4,7 @@
 //! A `tracing` subscriber usually writes on the thread that logs, and blocks while its pipe is full. The rest
 //! of this crate therefore logs only with `log!`.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Mutex, PoisonError};
@@ -96,9 +97,27 @@ fn queue() -> Option<SyncSender<Event>> {
         return Some(queue.events.clone());
     }
     let (events, received) = sync_channel::<Event>(EVENTS_MAX);
-    let write = move || received.into_iter().for_each(|event| event());
+    let write = move || {
+        for event in received {
+            // A subscriber's panic loses only its own event. The panic hook has reported it.
+            let _ = catch_unwind(AssertUnwindSafe(event));
+        }
+    };
     thread::Builder::new().name("lockstep-log".to_owned()).spawn(write).ok()?;
     // After a fork, the parent's thread may have left its channel locked.
     std::mem::forget(current.replace(Queue { process: Process::current(), events: events.clone() }));
     Some(events)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_written_after_a_subscriber_has_panicked() {
+        let (done, written) = sync_channel(1);
+        defer(|| panic!("the subscriber has failed"));
+        defer(move || done.send(()).unwrap());
+        written.recv_timeout(Duration::from_secs(60)).unwrap();
+    }
 }

@@ -20,6 +20,9 @@ const SHARE_MAX: Duration = Duration::from_millis(500);
 /// The most pending lookups of one name. Each occupies a thread.
 const LOOKUPS_MAX: usize = 8;
 const NAMES_MAX: usize = 1_024;
+/// The delay before a failed prefetch is repeated doubles from 2 s to this. Behind a load balancer, the nodes'
+/// own names may never resolve.
+const PREFETCH_DELAY_MAX: Duration = Duration::from_secs(60);
 
 type LookUp = fn(&str) -> io::Result<Vec<SocketAddr>>;
 
@@ -45,6 +48,7 @@ struct State {
     /// Why the last unsuccessful one failed.
     error: String,
     pending: usize,
+    finished: u32,
 }
 
 impl Resolver {
@@ -68,8 +72,9 @@ impl Resolver {
     }
 
     /// Looks a new name up in the background, because DNS may be down by the time that a connect needs it.
+    /// Later calls repeat the lookup, with backoff, until it has succeeded once.
     pub(crate) fn prefetch(&self, name: &str) {
-        if name.parse::<SocketAddr>().is_err() && !self.names().contains_key(name) {
+        if name.parse::<SocketAddr>().is_err() && self.names().get(name).is_none_or(Entry::is_prefetch_due) {
             self.refresh(name);
         }
     }
@@ -114,9 +119,18 @@ impl Resolver {
     }
 }
 
+impl Entry {
+    fn is_prefetch_due(&self) -> bool {
+        let state = self.state.borrow();
+        let delay = Duration::from_secs(2_u64.saturating_pow(state.finished)).min(PREFETCH_DELAY_MAX);
+        state.addresses.is_empty() && state.pending == 0 && self.started_at.elapsed() >= delay
+    }
+}
+
 impl State {
     fn finish(&mut self, result: io::Result<Vec<SocketAddr>>) {
         self.pending -= 1;
+        self.finished = self.finished.saturating_add(1);
         match result {
             Ok(addresses) if addresses.is_empty() => self.error = "the name has no address".to_owned(),
             Ok(addresses) => self.addresses = addresses,
@@ -180,5 +194,28 @@ mod tests {
             resolver.names().get_mut(NAME).unwrap().started_at -= SHARE_MAX;
         }
         assert_eq!(resolver.names()[NAME].state.borrow().pending, LOOKUPS_MAX);
+    }
+
+    #[tokio::test]
+    async fn failed_prefetch_is_repeated_with_backoff_until_it_succeeds() {
+        static LOOKUPS: AtomicUsize = AtomicUsize::new(0);
+        let look_up: LookUp = |_| match LOOKUPS.fetch_add(1, Ordering::Relaxed) {
+            0..8 => Err(io::Error::other("no such name")),
+            _ => Ok(vec![address(1)]),
+        };
+        let resolver = Resolver { look_up, ..Resolver::new() };
+        let is_repeated_after = async |seconds| {
+            settle(&resolver).await;
+            let started_at = Instant::now() - Duration::from_secs(seconds);
+            resolver.names().get_mut(NAME).unwrap().started_at = started_at;
+            resolver.prefetch(NAME);
+            resolver.names()[NAME].started_at != started_at
+        };
+        resolver.prefetch(NAME);
+        for seconds in [2, 4, 8, 16, 32, 60, 60, 60] {
+            assert!(!is_repeated_after(seconds / 2).await, "before {seconds} s");
+            assert!(is_repeated_after(seconds).await, "after {seconds} s");
+        }
+        assert!(!is_repeated_after(60).await, "after a success");
     }
 }

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Log, NAME, OTHER, TTL};
 use crate::testing::Cell;
-use crate::{Error, ErrorKind, Lock, blocking};
+use crate::{Error, ErrorKind, Lock, LockGuard, blocking};
 
 const OWN_HOLD: &str = "this client holds it";
 const LIMIT: Duration = Duration::from_millis(200);
@@ -139,4 +139,36 @@ async fn grant_that_expired_unseen_is_not_reported_as_unexecuted() {
     assert!(cell.client().lock(NAME).try_acquire().await.unwrap().is_none(), "no grant has left a min-hold");
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
     assert_eq!(lock.acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
+}
+
+/// Tries the lock in a session that has expired, before the client can know that.
+async fn try_in_expired_session(cell: &Cell, min_hold: Duration) -> Result<Option<LockGuard>, Error> {
+    let client = cell.client();
+    let _guard = client.lock(OTHER).acquire().await.unwrap();
+    cell.partition(&client);
+    cell.wait_until_free(OTHER).await;
+    let reconnect = async {
+        sleep(LIMIT).await;
+        cell.reconnect(&client);
+    };
+    let lock = client.lock(NAME).min_hold(min_hold);
+    tokio::join!(lock.try_acquire(), reconnect).0
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_starts_over_if_its_session_no_longer_exists() {
+    for min_hold in [Duration::ZERO, TTL] {
+        assert!(try_in_expired_session(&Cell::new(), min_hold).await.unwrap().is_some());
+    }
+    let cell = Cell::new();
+    let _occupied = cell.occupy(NAME);
+    assert!(try_in_expired_session(&cell, Duration::ZERO).await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_try_does_not_report_a_min_hold_that_may_be_its_own_as_busy() {
+    let cell = Cell::new();
+    drop(cell.client().lock(NAME).min_hold(60 * TTL).acquire().await.unwrap());
+    let error = try_in_expired_session(&cell, 60 * TTL).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
 }

@@ -215,6 +215,7 @@ impl Driver {
                     on_socket_event(&mut self.core, id, event, bytes, self.host.now())
                 };
                 self.sockets.catch_up(&mut buffer, handle).await;
+                self.host.prefetch(self.core.address_book());
             }
         }
     }
