@@ -104,6 +104,25 @@ groups:
           summary: "Node {{ $labels.instance }} has no leader or sees no commits in some cells."
           runbook_url: docs/ops/runbook.md#a-node-is-unreachable-or-rejected
 
+      # How many seconds a replica is behind the most advanced one. Cell time advances as a replica applies the log, so
+      # unlike a lag in entries, this does not grow with the load. Subtracting timestamps cancels the time between two
+      # nodes' scrapes. That would invent a lag while cell time is stopped, so the last factor is 0 for a current replica.
+      - record: replica:lockstep_cell_time_seconds:lag
+        expr: |
+          (max by (cluster, cell) (lockstep_cell_time_seconds - timestamp(lockstep_cell_time_seconds))
+              - on (cluster, cell) group_right () (lockstep_cell_time_seconds - timestamp(lockstep_cell_time_seconds)))
+            * (max by (cluster, cell) (lockstep_cell_time_seconds) > bool on (cluster, cell) group_right () lockstep_cell_time_seconds)
+
+      # A member that still receives data is neither stalled nor stale. An idle cell's time advances in steps of 5 s. The
+      # range covers scrapes that fail on the member's full link.
+      - alert: LockstepMemberBehind
+        expr: max by (cluster, instance) (last_over_time(replica:lockstep_cell_time_seconds:lag[5m])) > 15
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has not caught up with the other members for 10 minutes."
+          runbook_url: docs/ops/runbook.md#a-node-stays-behind
+
       - alert: LockstepFrequentElections
         expr: sum by (cluster, cell) (increase(lockstep_raft_elections_won_total[15m])) >= 4
         labels: {severity: warning}

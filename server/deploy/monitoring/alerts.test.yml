@@ -146,6 +146,48 @@ tests:
         eval_time: 2m
         exp_samples: [{labels: '{instance="a"}', value: 1}, {labels: '{instance="c"}', value: 1}]
 
+  # b applies nothing, c stays 30 s behind, and some scrapes of d fail. All have caught up after 15 minutes.
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="a"}', values: 100+60x20}
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="b"}', values: 70+0x14 1000+60x5}
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="c"}', values: 70+60x14 1000+60x5}
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="d"}', values: 70+0x4 stale _ 70+0x7 1000+60x5}
+      - {series: 'lockstep_cell_time_seconds{cell="1",instance="a"}', values: 0+60x20}
+      - {series: 'lockstep_cell_time_seconds{cell="1",instance="b"}', values: 0+60x20}
+    alert_rule_test:
+      - {alertname: LockstepMemberBehind, eval_time: 9m, exp_alerts: []}
+      - {alertname: LockstepMemberBehind, eval_time: 15m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepMemberBehind",alertstate="firing"})'
+        eval_time: 10m
+        exp_samples: [{labels: '{instance="b"}', value: 1}, {labels: '{instance="c"}', value: 1}, {labels: '{instance="d"}', value: 1}]
+
+  # No member stays behind: b is one idle tick late, c catches up, d is removed, and e is in another cluster.
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="a"}', values: 1000+60x30}
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="b"}', values: 994+60x30}
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="c"}', values: 0+0x8 1540+60x21}
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="d"}', values: 1000+60x3 stale}
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="e",cluster="new"}', values: 0+60x30}
+    promql_expr_test:
+      - expr: 'count_over_time(ALERTS{alertname="LockstepMemberBehind",alertstate="firing"}[30m])'
+        eval_time: 30m
+        exp_samples: []
+
+  # a and b are scraped a minute apart. Both are current, in a running cell and in one whose time has stopped.
+  - interval: 1m
+    input_series:
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="a"}', values: 0 _ 120 _ 240 _ 360 _ 480 _ 600 _ 720 _ 840 stale}
+      - {series: 'lockstep_cell_time_seconds{cell="0",instance="b"}', values: _ 60 _ 180 _ 300 _ 420 _ 540 _ 660 _ 780 _ stale}
+      - {series: 'lockstep_cell_time_seconds{cell="1",instance="a"}', values: 7 _ 7 _ 7 _ 7 _ 7 _ 7 _ 7 _ 7 stale}
+      - {series: 'lockstep_cell_time_seconds{cell="1",instance="b"}', values: _ 7 _ 7 _ 7 _ 7 _ 7 _ 7 _ 7 _ stale}
+    promql_expr_test:
+      - expr: 'count_over_time(ALERTS{alertname="LockstepMemberBehind"}[30m])'
+        eval_time: 30m
+        exp_samples: []
+
   - interval: 1m
     input_series:
       - {series: 'lockstep_raft_elections_won_total{cell="0",instance="a"}', values: 1+0x15 2 2 3 3 3}

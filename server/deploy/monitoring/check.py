@@ -7,9 +7,11 @@ import os
 import re
 import signal
 import socket
+import socketserver
 import ssl
 import subprocess
 import sys
+import threading
 import time
 import urllib.error
 import urllib.parse
@@ -21,6 +23,8 @@ ROOT = HERE.parents[2]
 BINARY = sys.argv[1]
 NODES = range(1, 6)
 CELLS = 2
+SLOW_NODE = 3
+SLOW_BYTES_PER_SECOND = 1000
 SELECTOR = re.compile(r"(?<![\w:])(?:lockstep_\w+|process_\w+|\w+:lockstep_[\w:]+|up\b)(?:\{[^}]*\})?")
 
 
@@ -32,9 +36,41 @@ def free_address(host):
 # One host per listener, so that the ports cannot collide.
 CLIENT, PEER, HTTP = ({n: free_address(f"127.0.0.{base + n}") for n in NODES} for base in (10, 20, 30))
 PROXY, PROMETHEUS = (free_address(f"127.0.0.{n}") for n in (41, 42))
+BEHIND_RELAY = free_address("127.0.0.43")
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 ENVIRONMENT = {"PATH": os.environ["PATH"]}
 CONNECT = ["--endpoints", ",".join(CLIENT.values()), "--tls-ca", "certs/ca.crt"]
+
+
+def socket_address(address):
+    host, port = address.split(":")
+    return host, int(port)
+
+
+class Relay(socketserver.BaseRequestHandler):
+    """Carries a connection to the peer port of SLOW_NODE."""
+
+    is_slow = False
+
+    def handle(self):
+        with contextlib.suppress(OSError), socket.create_connection(socket_address(BEHIND_RELAY)) as node:
+            threading.Thread(target=self.forward, args=(node, self.request), daemon=True).start()
+            self.forward(self.request, node)
+
+    def forward(self, source, sink):
+        with contextlib.suppress(OSError):
+            while data := source.recv(SLOW_BYTES_PER_SECOND):
+                sink.sendall(data)
+                if self.is_slow:
+                    time.sleep(len(data) / SLOW_BYTES_PER_SECOND)
+        with contextlib.suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)
+
+
+def start_relay():
+    server = socketserver.ThreadingTCPServer(socket_address(PEER[SLOW_NODE]), Relay)
+    server.daemon_threads = True
+    threading.Thread(target=server.serve_forever, daemon=True).start()
 
 
 def identity(name):
@@ -97,7 +133,9 @@ def start_cluster(stack):
             name = "db{n}"
             cluster = {{ members = [{members}], cells = {CELLS}, shards = 1, segment_mib = 4 }}
             admins = ["cert:ops"]
-            listen = {{ http = "{HTTP[n]}" }}
+            # A leader cannot fall behind.
+            leader_priority = {{ db{SLOW_NODE} = 0 }}
+            listen = {{ http = "{HTTP[n]}", peer = "{BEHIND_RELAY if n == SLOW_NODE else PEER[n]}" }}
             tls = {{ ca = "certs/ca.crt", cert = "certs/db{n}.crt", key = "certs/db{n}.key" }}
             # Avoid elections on a busy machine.
             timing = {{ heartbeat_ms = 500, election_ms_min = 5000, election_ms_max = 8000 }}
@@ -158,6 +196,19 @@ def send_requests():
         assert status == expected, (name, status)
 
 
+def check_slow_member():
+    """The unit tests cover the 10 minutes for which the alert is pending."""
+    alert = 'ALERTS{alertname="LockstepMemberBehind"}'
+    own_alert = f'ALERTS{{alertname="LockstepMemberBehind",instance="{HTTP[SLOW_NODE]}"}}'
+    expect_data("no healthy member has counted as behind", [f"absent_over_time({alert}[1h])"], 0)
+    Relay.is_slow = True
+    for _ in range(100):
+        lockstep("lock", "/ls/demo/job", "--value", "x" * SLOW_BYTES_PER_SECOND, *identity("demo"), "--", "true")
+    expect_data("only the member on a slow link counts as behind", [own_alert, f"count({alert}) == 1"])
+    Relay.is_slow = False
+    expect_data("that member catches up", [f"absent({alert})"])
+
+
 def has_anchor(link):
     path, anchor = link.split("#")
     headings = re.findall(r"^#+ (.*)", re.sub(r"(?s)```.*?```", "", (ROOT / path).read_text()), re.MULTILINE)
@@ -181,6 +232,7 @@ def panel_queries():
 
 
 def main(stack):
+    start_relay()
     nodes = start_cluster(stack)
     token_hash = lockstep("token", "create", "certs/prometheus.token")
     start_prometheus(stack)
@@ -210,6 +262,8 @@ def main(stack):
     expect_data("every panel has data", panel_queries())
     expect("every rule evaluates", lambda: [rule["name"] for rule in rules() if rule["health"] != "ok"])
     expect_data("no alert fires", ['absent(ALERTS{alertstate="firing"})'], 0)
+
+    check_slow_member()
 
     stage_incidents(stack)
     nodes[5].kill()
