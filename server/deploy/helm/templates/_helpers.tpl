@@ -36,11 +36,17 @@ initialGroup={{ .Values.initialGroup }},cells={{ .Values.cells }},clusterDomain=
 {{ include "lockstep.identity" . | replace "=" "-" | replace "," "_" }}
 {{- end }}
 
-{{/* The comma-separated names of the proxies' Service. */}}
+{{/* The comma-separated names of the proxies' two Services. */}}
 {{- define "lockstep.proxyHosts" -}}
-{{- $host := printf "%s-proxy" (include "lockstep.name" .) }}
-{{- $qualified := printf "%s.%s" $host .Release.Namespace -}}
-{{ $host }},{{ $qualified }},{{ $qualified }}.svc,{{ $qualified }}.svc.{{ .Values.clusterDomain }}
+{{- $hosts := list }}
+{{- range list "proxy" "proxy-headless" }}
+  {{- $service := printf "%s-%s" (include "lockstep.name" $) . }}
+  {{- $hosts = append $hosts $service }}
+  {{- range list $.Release.Namespace (printf "%s.svc" $.Release.Namespace) (include "lockstep.domain" $) }}
+    {{- $hosts = append $hosts (printf "%s.%s" $service .) }}
+  {{- end }}
+{{- end }}
+{{- join "," $hosts }}
 {{- end }}
 
 {{/* Takes `root` and `pods`, and returns their comma-separated client addresses. */}}

@@ -2,7 +2,8 @@
 {{- if $monitoring.podMonitor }}
 {{- $hosts := dict "node" (include "lockstep.clientHost" .) }}
 {{- if .Values.proxy.replicas }}
-  {{- $_ := set $hosts "proxy" (include "lockstep.proxyHosts" . | splitList "," | last) }}
+  {{- /* A certificate may lack the names of the headless Service. */}}
+  {{- $_ := set $hosts "proxy" (printf "%s-proxy.%s" (include "lockstep.name" .) (include "lockstep.domain" .)) }}
 {{- end }}
 {{- range $role, $host := $hosts }}
 {{- $pods := dict "root" $ "component" $role "suffix" $role }}

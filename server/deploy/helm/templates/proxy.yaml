@@ -13,6 +13,18 @@ spec:
   ports:
     - {name: api, port: 7410, targetPort: http}
 ---
+# Resolves to each ready proxy, so that a client can avoid a dead one, which the Service above may pick again.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "lockstep.metadata" (dict "root" . "component" "proxy" "suffix" "proxy-headless") | nindent 2 }}
+spec:
+  clusterIP: None
+  selector:
+    {{- include "lockstep.selector" $proxy | nindent 4 }}
+  ports:
+    - {name: api, port: 7410, targetPort: http}
+---
 {{ include "lockstep.budget" $proxy }}
 ---
 apiVersion: apps/v1

@@ -134,6 +134,12 @@ def is_rolled_out():
     )
 
 
+def proxy_urls():
+    """The addresses that the release's notes tell clients to list."""
+    [urls] = re.findall(r"LOCKSTEP_PROXY=(\S+)", run("helm get notes lockstep"))
+    return urls.split(",")
+
+
 def pods_of(group):
     return [f"lockstep-{group}-{index}" for index in range(3)]
 

@@ -3,7 +3,7 @@
 import json
 import time
 
-from release import NODES, SETTLE_SECONDS, Release, await_running, delete_pods, groups, lockstep, pod_ids, pods_of
+from release import NODES, SETTLE_SECONDS, Release, await_running, delete_pods, groups, lockstep, pod_ids, pods_of, proxy_urls
 from shell import run, wait
 
 
@@ -111,7 +111,8 @@ def lose_everything(release):
 def main():
     with Release("guards") as release:
         release.create(insecure=True, tls={}, admins=[], backup={})
-        run("""curl -sS --fail-with-body lockstep-proxy.guards.svc:7410/v1/get-lock --json '{"name": "/ls/demo/job"}'""")
+        for url in proxy_urls():
+            run(f"curl -sS --fail-with-body {url}/v1/get-lock --json @-", input='{"name": "/ls/demo/job"}')
         resize(release)
         roll_back_new_group(release)
         keep_groups_with_cells(release)

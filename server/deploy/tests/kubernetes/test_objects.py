@@ -93,6 +93,13 @@ def check_values():
     print("ok: the chart rejects invalid values, and derives the memory limits")
 
 
+def check_longest_names():
+    manifest = run(f"helm template {'x' * 30} {CHART} --set insecure=true")
+    run("kubectl apply --dry-run=server -f -", input=manifest)
+    assert "too long" in run(f"helm template {'x' * 31} {CHART} --set insecure=true", 1)
+    print("ok: the longest release name yields valid object names")
+
+
 def issue(spec):
     """Creates the Secret that a Certificate describes."""
     names = [f"DNS:{name}" for name in spec["dnsNames"]] + [f"URI:{uri}" for uri in spec["uris"]]
@@ -124,6 +131,7 @@ def main():
     check_values()
     with Release("objects") as release:
         validate({"insecure": True, "node": {"replicas": 1}, "proxy": {"replicas": 0}, "monitoring": {"podMonitor": True}})
+        check_longest_names()
         specs = validate(EVERYTHING)
         assert specs["PrometheusRule"] == [yaml.safe_load((DEPLOY / "monitoring/alerts.yml").read_text())]
         tokens = [spec["podMetricsEndpoints"][0].get("authorization") for spec in specs["PodMonitor"]]
@@ -133,6 +141,8 @@ def main():
             issue(spec)
         release.create(tls={"nodeSecret": "lockstep-a-tls", "proxySecret": "lockstep-proxy-tls"})
         assert [scrape(spec) for spec in specs["PodMonitor"]] == [3, 2]
+        for service in ["lockstep-proxy", "lockstep-proxy-headless"]:
+            run(f"curl -sSf --cacert certs/ca.crt https://{service}.objects.svc:7410/livez")
         print("ok: the Certificates' names and the PodMonitors' TLS settings work")
 
 
