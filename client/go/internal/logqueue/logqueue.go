@@ -70,7 +70,7 @@ func (q *queue) push(write func()) {
 
 func (q *queue) drain() {
 	for write := q.pop(); write != nil; write = q.pop() {
-		write()
+		ignorePanic(write)
 	}
 }
 
@@ -90,13 +90,16 @@ func (q *queue) pop() func() {
 	return write
 }
 
+// A handler survives a panic of its output, at the cost of the record, attributes or group.
 type handler struct {
 	output slog.Handler
 	queue  *queue
 }
 
 func (h handler) Enabled(ctx context.Context, level slog.Level) bool {
-	return h.output.Enabled(ctx, level)
+	isEnabled := false
+	ignorePanic(func() { isEnabled = h.output.Enabled(ctx, level) })
+	return isEnabled
 }
 
 func (h handler) Handle(ctx context.Context, record slog.Record) error {
@@ -106,9 +109,17 @@ func (h handler) Handle(ctx context.Context, record slog.Record) error {
 }
 
 func (h handler) WithAttrs(attributes []slog.Attr) slog.Handler {
-	return handler{output: h.output.WithAttrs(attributes), queue: h.queue}
+	ignorePanic(func() { h.output = h.output.WithAttrs(attributes) })
+	return h
 }
 
 func (h handler) WithGroup(name string) slog.Handler {
-	return handler{output: h.output.WithGroup(name), queue: h.queue}
+	ignorePanic(func() { h.output = h.output.WithGroup(name) })
+	return h
+}
+
+// ignorePanic calls the application's handler. There is no other place to report its failure.
+func ignorePanic(call func()) {
+	defer func() { _ = recover() }()
+	call()
 }
