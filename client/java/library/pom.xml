@@ -14,13 +14,15 @@
 
   <properties>
     <module.name>lockstep</module.name>
+    <!-- .ci/java also tests the oldest supported version. -->
+    <gson.version>2.10</gson.version>
   </properties>
 
   <dependencies>
     <dependency>
       <groupId>com.google.code.gson</groupId>
       <artifactId>gson</artifactId>
-      <version>2.10</version>
+      <version>${gson.version}</version>
     </dependency>
     <dependency>
       <groupId>org.junit.jupiter</groupId>

@@ -30,7 +30,7 @@ final class Log {
      * stay unusable for the whole application.
      */
     static void prepare() {
-        LOGGER.isLoggable(Level.WARNING);
+        isLoggable(Level.WARNING);
         ZoneId.systemDefault().getRules();
     }
 
@@ -40,7 +40,7 @@ final class Log {
 
     /** {@code cause} may be null. */
     static void add(Level level, String message, Throwable cause) {
-        if (LOGGER.isLoggable(level) && ROOM.tryAcquire()) {
+        if (isLoggable(level) && ROOM.tryAcquire()) {
             latest = CompletableFuture.runAsync(() -> write(level, message, cause), WRITER);
         }
     }
@@ -48,6 +48,15 @@ final class Log {
     /** Waits briefly for the pending lines, because the process may be about to exit. Skips a blocked output. */
     static void flush() {
         Background.await(latest, writeLimit.min(Deadline.after(WRITE_TIMEOUT)));
+    }
+
+    /** This can run the application's filters on the caller's thread. If one fails, the line is dropped. */
+    private static boolean isLoggable(Level level) {
+        try {
+            return LOGGER.isLoggable(level);
+        } catch (RuntimeException | Error failure) {
+            return false;
+        }
     }
 
     private static void write(Level level, String message, Throwable cause) {

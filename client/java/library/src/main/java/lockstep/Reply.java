@@ -6,6 +6,7 @@ import com.google.gson.JsonParseException;
 import com.google.gson.JsonParser;
 import com.google.gson.JsonPrimitive;
 import java.util.List;
+import java.util.stream.StreamSupport;
 
 /**
  * A message from a proxy or a balancer.
@@ -60,7 +61,7 @@ record Reply(int status, String raw, JsonObject body, Validity sent) {
     }
 
     List<Reply> objects(String field) {
-        return body.getAsJsonArray(field).asList().stream().map(this::part).toList();
+        return StreamSupport.stream(body.getAsJsonArray(field).spliterator(), false).map(this::part).toList();
     }
 
     /** Whether the field is a string, number or boolean. */

@@ -50,6 +50,8 @@ final class Session implements Runnable {
     private long changes;
     private boolean hasEnded;
     private LockstepException openFailure;
+    /** The open needed a missing class or method, as with an unsupported Gson. Another session would fail too. */
+    private LinkageError linkageFailure;
     /** The latest refusal of the open by a quota. */
     private LockstepException openRefusal;
 
@@ -113,6 +115,9 @@ final class Session implements Runnable {
                 if (handle == null && openRefusal != earlier) {
                     onOverQuota.accept(openRefusal);
                 }
+            }
+            if (linkageFailure != null) {
+                throw linkageFailure;
             }
             if (openFailure != null) {
                 throw new LockstepException(openFailure.reason(), openFailure.getMessage(), openFailure.getCause());
@@ -225,6 +230,9 @@ final class Session implements Runnable {
         } catch (LockstepException error) {
             onError(error);
             cause = "the cluster did not renew it (" + error.reason() + ")";
+        } catch (RuntimeException | Error failure) {
+            cause = "its renewal failed with " + failure;
+            throw failure;
         } finally {
             end(cause);
             client.onSessionEnd(namespace, this);
@@ -244,6 +252,9 @@ final class Session implements Runnable {
             });
         } catch (LockstepException error) {
             mutex.run(() -> openFailure = error instanceof UnavailableException ? null : error);
+            throw error;
+        } catch (LinkageError error) {
+            mutex.run(() -> linkageFailure = error);
             throw error;
         }
     }

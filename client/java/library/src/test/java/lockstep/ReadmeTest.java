@@ -3,6 +3,7 @@ package lockstep;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.google.gson.Gson;
 import java.io.File;
 import java.io.IOException;
 import java.lang.ProcessBuilder.Redirect;
@@ -27,6 +28,7 @@ import org.junit.jupiter.api.io.TempDir;
 @Timeout(value = 120, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class ReadmeTest {
     private static final String CLASS_PATH = System.getProperty("java.class.path");
+    private static final String JAVA = Path.of(System.getProperty("java.home"), "bin", "java").toString();
     private static final Pattern PROGRAM = Pattern.compile("(?s)```java\n(.*?class (\\w+).*?)```");
 
     @TempDir
@@ -66,6 +68,23 @@ class ReadmeTest {
             assertPrintsFence(java("Import", server.proxy()));
             assertPrintsFence(java("Transfer", server.proxy()));
             assertPrintsFence(java("Deploy", server.proxy()));
+        }
+    }
+
+    @Test
+    void modularApplicationRunsWithTheDocumentedLine(@TempDir Path project) throws Exception {
+        var requires = Pattern.compile("`(requires lockstep;.*?)`").matcher(Files.readString(Path.of("README.md")));
+        assertTrue(requires.find());
+        Path module = Files.writeString(project.resolve("module-info.java"), "module shop { " + requires.group(1) + " }");
+        String program = "package shop; " + Files.readString(directory.resolve("Import.java"));
+        Path source = Files.writeString(project.resolve("Import.java"), program);
+        String jar = project.resolve("lockstep.jar").toString();
+        String classes = project.resolve("classes").toString();
+        String modulePath = String.join(File.pathSeparator, jar, locationOf(Gson.class), classes);
+        runTool("jar", "--create", "--file", jar, "-C", locationOf(LockstepClient.class), ".");
+        runTool("javac", "--module-path", modulePath, "-d", classes, module.toString(), source.toString());
+        try (var server = TestServer.start()) {
+            assertPrintsFence(start(server.proxy(), List.of(JAVA, "--module-path", modulePath, "-m", "shop/shop.Import")));
         }
     }
 
@@ -152,6 +171,14 @@ class ReadmeTest {
         }
     }
 
+    private static void runTool(String name, String... arguments) {
+        assertEquals(0, java.util.spi.ToolProvider.findFirst(name).orElseThrow().run(System.out, System.err, arguments));
+    }
+
+    private static String locationOf(Class<?> type) throws Exception {
+        return Path.of(type.getProtectionDomain().getCodeSource().getLocation().toURI()).toString();
+    }
+
     private static void assertPrintsFence(Process program) throws Exception {
         String output = new String(program.getInputStream().readAllBytes());
         assertEquals(0, program.waitFor());
@@ -159,9 +186,8 @@ class ReadmeTest {
     }
 
     private Process java(String program, String proxy, String... arguments) throws IOException {
-        String java = Path.of(System.getProperty("java.home"), "bin", "java").toString();
         String classPath = directory + File.pathSeparator + CLASS_PATH;
-        var command = new ArrayList<>(List.of(java, "-XX:TieredStopAtLevel=1", "-cp", classPath, program));
+        var command = new ArrayList<>(List.of(JAVA, "-XX:TieredStopAtLevel=1", "-cp", classPath, program));
         command.addAll(List.of(arguments));
         return start(proxy, command);
     }

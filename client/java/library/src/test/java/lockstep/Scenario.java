@@ -9,6 +9,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.io.IOException;
 import java.lang.ProcessBuilder.Redirect;
 import java.lang.management.ManagementFactory;
+import java.lang.ref.Reference;
 import java.nio.channels.SocketChannel;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -22,8 +23,12 @@ import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
+import java.util.logging.Level;
+import java.util.logging.LogManager;
+import java.util.logging.Logger;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
+import lockstep.testing.FakeServer;
 
 /** Checks that need a new JVM, because they measure the whole process. The JVM sees two cores. */
 final class Scenario {
@@ -52,8 +57,26 @@ final class Scenario {
             case "exit" -> exitFromWork();
             case "virtual" -> waitersDoNotPinCarriers();
             case "burst" -> printCpuMsOfBurst(Integer.parseInt(args[1]));
-            default -> throw new IllegalArgumentException("the scenario must be pairs, close, exit, virtual or burst");
+            case "logger" -> lossIsReportedDespiteTheLogger();
+            default -> throw new IllegalArgumentException("the scenario must be pairs, close, exit, virtual, burst or logger");
         }
+    }
+
+    /** Logback and Log4j run the application's global filters as part of the check of a level. */
+    private static void lossIsReportedDespiteTheLogger() throws Exception {
+        var logger = new Logger("lockstep", null) {
+            @Override
+            public boolean isLoggable(Level level) {
+                throw new IllegalStateException("there is no current request");
+            }
+        };
+        assertTrue(LogManager.getLogManager().addLogger(logger));
+        try (var server = FakeServer.start(); var client = server.clientBuilder().build()) {
+            Hold hold = client.lock("/ls/shop/logger").acquire();
+            server.revoke(hold.name());
+            hold.lost().toCompletableFuture().get(10, TimeUnit.SECONDS);
+        }
+        Reference.reachabilityFence(logger);
     }
 
     private static void pairsStartNoThreads() throws Exception {
