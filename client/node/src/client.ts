@@ -498,6 +498,10 @@ async function runHolding<H extends Hold | HoldSet, T>(
 
 function checkWork(work: unknown, position = "second"): void {
   if (typeof work !== "function") throw invalid(`the ${position} argument`, "a function", work);
+  // Unlike `util.types`, the tag also identifies a bound generator function.
+  if (/GeneratorFunction/.test(Object.prototype.toString.call(work))) {
+    throw new InvalidArgumentError("a generator would run without the lock; call acquire inside it instead");
+  }
 }
 
 function checkRead(name: string, options: AbortOptions): void {

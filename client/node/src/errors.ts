@@ -24,7 +24,10 @@ export class LockstepError extends Error {
 export class LockBusyError extends LockstepError {
   /** The name of the error's class. */
   override name = "LockBusyError";
-  /** The holders just after the call failed. Empty if the client could not read them. */
+  /**
+   * The holders just after the call failed. Empty if the client could not read them.
+   * `JSON.stringify` writes their `bigint` fields as strings.
+   */
   readonly holders: readonly Holder[];
 
   constructor(lock: string, holders: readonly Holder[], graceLeftMs = 0, isOwnHold = false) {
@@ -34,8 +37,19 @@ export class LockBusyError extends LockstepError {
     if (graceLeftMs > 0) state = `in a post-restore grace period (${Math.ceil(graceLeftMs / 1000)} s left)`;
     if (isOwnHold) state += `: ${OWN_HOLD}`;
     super(`${lock} is ${state}`);
-    this.holders = holders;
+    this.holders = holders.map(withJsonForm);
   }
+}
+
+/** A `toJSON` method on the error would not be enough, because loggers copy an error's properties. */
+function withJsonForm(holder: Holder): Holder {
+  const toJSON = () => ({
+    ...holder,
+    requestId: String(holder.requestId),
+    token: String(holder.token),
+    fence: String(holder.fence),
+  });
+  return Object.defineProperty({ ...holder }, "toJSON", { value: toJSON });
 }
 
 /** The lock or lease has ended. Stop the work, because another process may hold it. */

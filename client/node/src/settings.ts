@@ -107,7 +107,8 @@ export function resolveSettings(options: ClientOptions): Settings {
   checkText("clientId", clientId, 128);
   if (typeof logger?.warn !== "function") throw invalid("logger", "an object with a warn method", logger);
 
-  const credentials = new Credentials(options, env, logger);
+  const guardedLogger = guardLogger(logger);
+  const credentials = new Credentials(options, env, guardedLogger);
   const usesTls = options.tls !== undefined || credentials.hasTlsFiles;
   const addresses = String(proxy).split(",");
   const proxies = addresses.map((address) => parseProxy(address.trim(), usesTls));
@@ -123,11 +124,24 @@ export function resolveSettings(options: ClientOptions): Settings {
     keepProxyOrder,
     ttlMs,
     clientId,
-    logger,
+    logger: guardedLogger,
     listener,
     credentials,
     callTimeoutMs,
     attemptTimeoutMs,
+  };
+}
+
+/** Returns a logger that neither throws nor rejects. */
+function guardLogger(logger: Logger): Logger {
+  return {
+    async warn(message) {
+      try {
+        await logger.warn(message);
+      } catch {
+        // There is no other place to report this.
+      }
+    },
   };
 }
 

@@ -39,7 +39,7 @@ export async function startSecuredCluster(directory) {
     lockstep(`cert ca test --dir ${dir}`);
     lockstep(`cert client shop --dir ${dir}`);
   }
-  lockstep("cert node db --host 127.0.0.48");
+  lockstep("cert node db --host 127.0.0.48 --host ::1");
   lockstep("token create unknown.token");
   writeFileSync(
     join(directory, "node.toml"),

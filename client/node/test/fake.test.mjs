@@ -102,3 +102,14 @@ test("an unsupported call names the alternative", async (t) => {
     /use TestServer/,
   );
 });
+
+test("a generator is refused as work, because it would run after the release", async (t) => {
+  const { client, name } = setUp(t);
+  const refusal = { name: "InvalidArgumentError", message: /generator/ };
+  for (const work of [function* () {}, async function* () {}, async function* () {}.bind(null)]) {
+    await assert.rejects(client.withLock(name, work), refusal);
+    await assert.rejects(client.withLocks([name], work), refusal);
+    await assert.rejects(client.lead(name, work), refusal);
+    await assert.rejects(client.partitions(name, 1, work), refusal);
+  }
+});

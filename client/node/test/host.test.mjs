@@ -1,4 +1,4 @@
-//! The client's effects on its process: async contexts, timers and stderr.
+//! The client's effects on its process: async contexts, timers and logs.
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage, createHook } from "node:async_hooks";
@@ -162,4 +162,33 @@ test("warnings reach a pipe, and a full one blocks nothing", async (t) => {
     for (;;) fs.writeSync(own, buffer);
   }, /EAGAIN/);
   await run();
+});
+
+function failToLog() {
+  throw new Error("the log is closed");
+}
+
+for (const [fails, warn] of Object.entries({ throws: failToLog, rejects: async () => failToLog() })) {
+  test(`a logger that ${fails} changes no result`, async (t) => {
+    // The test runner would not attribute a rejection in the background to this test.
+    const onUnhandled = t.mock.fn();
+    process.on("unhandledRejection", onUnhandled);
+    t.after(() => process.off("unhandledRejection", onUnhandled));
+    const proxy = ["127.0.0.48:1", server.proxy];
+    const client = server.client({ proxy, keepProxyOrder: true, ttlMs: 3_000, logger: { warn } });
+    const lose = (lock) => Promise.all([once(lock.signal, "abort"), server.revoke(lock.name)]);
+    await assert.rejects(client.withLock(`/ls/test/${fails}`, lose), { name: "LockLostError" });
+    assert.equal(onUnhandled.mock.callCount(), 0);
+  });
+}
+
+test("a busy error, or a copy of its properties, can be logged as JSON", async () => {
+  const client = server.client();
+  await client.withLock("/ls/test/json", async ({ name, fence }) => {
+    const error = await client.acquire(name, { wait: false }).catch((busy) => busy);
+    for (const logged of [error, { ...error }]) {
+      assert.equal(JSON.parse(JSON.stringify(logged)).holders[0].fence, String(fence));
+    }
+    assert.equal(structuredClone(error.holders)[0].fence, fence);
+  });
 });

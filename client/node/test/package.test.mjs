@@ -110,6 +110,13 @@ test("every example compiles as strict TypeScript, and the short ones run to the
   assert.match(run("env", "LOCKSTEP_BINARY=missing", "node", "unit.test.mjs"), /pass 1/);
 });
 
+test("TypeScript finds the types of both entry points without reading `exports`", () => {
+  write("classic.ts", `export { Client } from "lockstep-client"; export * from "lockstep-client/testing";`);
+  const options = "--strict --module commonjs --target es2022 --noEmit".split(" ");
+  const types = ["--typeRoots", join(source, "node_modules/@types")];
+  run(join(source, "node_modules/.bin/tsc"), ...options, ...types, "classic.ts");
+});
+
 test("the metrics example counts waits, holds, losses and retries", () => {
   const faults = `
     await client.withLock("/ls/shop/metrics", async (lock) => {

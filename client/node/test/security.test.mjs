@@ -5,7 +5,7 @@ import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import * as http2 from "node:http2";
-import { connect, createServer } from "node:net";
+import { connect, createServer, isIPv6 } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
@@ -42,7 +42,7 @@ function setUp(t, variables = {}, options = {}) {
 }
 
 /** Forwards to the proxy, and counts connections. `silence` stops those that are open. */
-async function startRelay(t) {
+async function startRelay(t, address = "127.0.0.48") {
   const [host, port] = cluster.proxy.split(":");
   const relay = { accepted: 0, open: new Set() };
   const server = createServer({ noDelay: true }, (socket) => {
@@ -58,14 +58,20 @@ async function startRelay(t) {
         upstream.destroy();
       });
   });
-  await once(server.listen(0, host), "listening");
+  await once(server.listen(0, address), "listening");
   t.after(() => server.close());
-  relay.env = { LOCKSTEP_PROXY: `${host}:${server.address().port}` };
+  relay.env = { LOCKSTEP_PROXY: `${isIPv6(address) ? `[${address}]` : address}:${server.address().port}` };
   relay.silence = () => {
     for (const socket of relay.open) socket.unpipe().resume();
   };
   return relay;
 }
+
+test("an IPv6 address works with TLS", async (t) => {
+  const relay = await startRelay(t, "::1");
+  const { client } = setUp(t, relay.env);
+  assert.ok(await client.tryAcquire("/ls/shop/ipv6"));
+});
 
 test("bursts of 1,100 with a fifth of a CPU lose no lock, and need few connections", async (t) => {
   const throttle = setInterval(() => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 80), 100);

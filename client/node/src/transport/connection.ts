@@ -147,13 +147,15 @@ export class Http1Connection extends Connection {
 }
 
 export class Http2Connection extends Connection {
+  readonly #host: string;
   readonly #session: http2.ClientHttp2Session;
   readonly #liveness = new Liveness(() => this.#ping());
   #capacity = 0;
 
   /** The session must have received the server's settings. */
-  constructor(session: http2.ClientHttp2Session, socket: Socket, owner: Owner) {
+  constructor(url: URL, session: http2.ClientHttp2Session, socket: Socket, owner: Owner) {
     super(socket, owner);
+    this.#host = url.host;
     this.#session = session;
     this.#onSettings(session.remoteSettings);
     session.on("remoteSettings", (settings) => this.#onSettings(settings));
@@ -181,6 +183,8 @@ export class Http2Connection extends Connection {
   protected start(exchange: Exchange, body: string | undefined): void {
     const headers = headersOf(exchange.request);
     headers[":method"] = body ? "POST" : "GET";
+    // The default omits the brackets of an IPv6 address.
+    headers[":authority"] = this.#host;
     headers[":path"] = exchange.request.path;
     const stream = this.#session.request(headers);
     exchange.withdraw = () => stream.close(http2.constants.NGHTTP2_CANCEL);

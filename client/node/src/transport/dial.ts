@@ -108,7 +108,7 @@ function establish(url: URL, socket: net.Socket, owner: Owner): Promise<Connecti
     socket.once(isTls ? "secureConnect" : "connect", () => {
       if (isTls && socket.alpnProtocol === "h2") {
         const session = Http2Connection.openSession(url, socket).on("error", reject);
-        session.once("remoteSettings", () => resolve(new Http2Connection(session, socket, owner)));
+        session.once("remoteSettings", () => resolve(new Http2Connection(url, session, socket, owner)));
       } else {
         resolve(new Http1Connection(url, socket, owner));
       }
