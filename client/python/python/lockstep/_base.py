@@ -4,6 +4,7 @@ import asyncio
 import atexit
 import contextlib
 import copy
+import logging
 import math
 import os
 import threading
@@ -27,7 +28,7 @@ from ._errors import (
     UnavailableError,
 )
 from ._listener import Listener, listeners
-from ._log import logger
+from ._log import log
 from ._scope import Scoped
 from ._wait import WaitTimeoutError, begin_exit, block, checkpoint
 
@@ -341,7 +342,8 @@ def _on_dropped(hold: _native.Hold, names: tuple[str, ...]) -> None:
     elif hold.remaining() > 0:
         # Releasing the lock here would expose work that still relies on it.
         locks = ", ".join(names)
-        logger.warning(
+        log(
+            logging.WARNING,
             "the hold on %s was discarded but never released, and lasts until its client closes; "
             "use a `with` statement, or call `release`",
             locks,

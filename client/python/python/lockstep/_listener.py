@@ -1,10 +1,11 @@
 """Reports waits, holds, losses and retries to the application's metrics."""
 
+import logging
 import weakref
 
 from . import _native
 from ._errors import LockstepError
-from ._log import logger
+from ._log import log
 
 
 class Listener:
@@ -37,5 +38,5 @@ def deliver_events() -> None:
             for method, *arguments in client.take_events():
                 try:
                     getattr(listeners[client], method)(*arguments)
-                except Exception:
-                    logger.exception("the listener's %s failed", method)
+                except Exception as error:
+                    log(logging.ERROR, "the listener's %s failed", method, error=error)

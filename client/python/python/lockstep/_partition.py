@@ -4,13 +4,14 @@ The Rust client runs the protocol, and asks the work to stop. Python only runs a
 """
 
 import asyncio
+import logging
 import threading
 import time
 
 from . import _native
 from ._base import BaseClient, BaseHold, encode
 from ._errors import InvalidRequestError, LockLostError
-from ._log import logger
+from ._log import log
 
 _COUNT_MAX = 1_000
 _RESTART_SECONDS_MIN = 0.05
@@ -99,7 +100,7 @@ class _FailureLog:
         now = time.monotonic()
         if self._count > 0 and (is_final or now >= self._quiet_until):
             summary = f"{self._count} more failures; the latest: " if self._count > 1 else ""
-            logger.warning("%s%s", summary, self._message, exc_info=self._error)
+            log(logging.WARNING, "%s%s", summary, self._message, error=self._error)
             self._quiet_until = now + _SUMMARY_SECONDS
             self._count = 0
             self._error = None
