@@ -1,9 +1,11 @@
 """A lock as a function decorator."""
 
 import asyncio
+import contextlib
+import functools
 import inspect
 import typing
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -72,6 +74,64 @@ def test_mistakes_are_refused_at_decoration(lockstep_client: Client) -> None:
         AsyncClient().lock(NAME)(lambda: asyncio.sleep(0))
     with pytest.raises(TypeError, match="the choices are user, order"):
         lockstep_client.lock("/ls/test/{usr}")(lambda user, order, hold: None)
+
+
+def rows(*_: object) -> Iterator[int]:
+    yield 1
+
+
+async def async_rows(*_: object) -> AsyncIterator[int]:
+    yield 1
+
+
+def wrapped(function: Callable[..., Any], convert: Callable[[Any], Any]) -> Callable[..., Any]:
+    return functools.wraps(function)(lambda *args: convert(function(*args)))
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        contextlib.contextmanager(rows),
+        contextlib.asynccontextmanager(async_rows),
+        wrapped(rows, iter),
+        wrapped(async_rows, aiter),
+        wrapped(rows, contextlib.closing),
+        wrapped(async_rows, contextlib.aclosing),
+    ],
+)
+def test_wrapped_generator_is_refused(lockstep_client: Client, function: Callable[..., Any]) -> None:
+    locked: Any = lockstep_client.lock(NAME)(function)
+    with pytest.raises(TypeError, match="generator"):
+        locked()
+    assert lockstep_client.get(NAME).holder_count == 0
+
+
+def test_generator_cannot_lead(lockstep_client: Client) -> None:
+    with pytest.raises(TypeError, match="generator"):
+        lockstep_client.lock(NAME).lead(rows)
+
+
+@pytest.mark.anyio
+async def test_async_wrapper_of_a_generator_is_refused(lockstep_async_client: AsyncClient) -> None:
+    @functools.wraps(async_rows)
+    async def wrapper(*_: object) -> object:
+        return async_rows()
+
+    with pytest.raises(TypeError, match="generator"):
+        await lockstep_async_client.lock(NAME)(wrapper)()
+    with pytest.raises(TypeError, match="generator"):
+        await lockstep_async_client.lock(NAME).lead(wrapper)
+
+
+def test_function_that_has_finished_is_allowed(lockstep_client: Client) -> None:
+    def exhaust(generator: Iterator[int]) -> Iterator[int]:
+        list(generator)
+        return generator
+
+    lock: Any = lockstep_client.lock(NAME)
+    assert lock(wrapped(rows, list))() == [1]
+    assert list(lock(wrapped(rows, exhaust))()) == []
+    assert list(lock(lambda: (row for row in [1]))()) == [1]
 
 
 @pytest.mark.anyio

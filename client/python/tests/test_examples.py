@@ -2,6 +2,7 @@
 
 import ast
 import asyncio
+import contextlib
 import threading
 import time
 from typing import Any
@@ -48,14 +49,14 @@ def test_report_is_sent_once(server: Server) -> None:
     assert reports == ["2026-01-01", "2026-01-02"]
 
 
-def test_dependency_keeps_the_other_requests_hold(lockstep_client: Client) -> None:
+def test_shared_lock_object_keeps_the_other_blocks_hold(lockstep_client: Client) -> None:
     names: dict[str, Any] = {"client": lockstep_client}
-    exec(example("def encoder"), names)
-    first, second = names["encoder"](), names["encoder"]()
-    holds = [next(first), next(second)]
-    next(first, None)
-    assert [hold.held for hold in holds] == [False, True]
-    next(second, None)
+    exec(example("def encoder_permit"), names)
+    with contextlib.ExitStack() as stack:
+        first = stack.enter_context(names["encoder_permit"]())
+        with names["encoder_permit"]() as second:
+            stack.close()
+            assert second.held and not first.held
 
 
 def test_scheduler_continues_only_with_a_new_fence(server: Server, lockstep_client: Client) -> None:

@@ -23,7 +23,7 @@ from ._base import (
     seconds,
 )
 from ._cancellation import Canceller
-from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond
+from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_generator
 from ._errors import ClosedError, LockLostError, LockstepError
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
@@ -222,7 +222,7 @@ class AsyncLock(BaseLock):
                 backoff.start_term()
                 with _when_set(stop, hold._hold.request_stop):
                     async with hold:
-                        result = None if stop.is_set() else await work(hold)
+                        result = None if stop.is_set() else refuse_generator(work, await work(hold))
                         has_resigned = hold.release_requested
                 if not hold._was_lost and not has_resigned:
                     return result
@@ -271,7 +271,7 @@ class AsyncLock(BaseLock):
         async def wrapper(*args: Any, **kwargs: Any) -> T:
             arguments = decorated.bind(args, kwargs)
             async with self._renamed(decorated.names(arguments)) as hold:
-                return cast(T, await decorated.call(arguments, hold))
+                return cast(T, refuse_generator(function, await decorated.call(arguments, hold)))
 
         return decorated.wrap(wrapper)
 
@@ -448,7 +448,7 @@ async def _serve(
 ) -> None:
     while restarts.should_run():
         try:
-            await work(partition)
+            refuse_generator(work, await work(partition))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) and task.cancelling():
                 raise

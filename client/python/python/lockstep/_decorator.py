@@ -1,5 +1,6 @@
 """Adapts a function to run under a lock, for `Lock.__call__` and `AsyncLock.__call__`."""
 
+import contextlib
 import functools
 import inspect
 import re
@@ -7,6 +8,7 @@ import string
 from collections.abc import Callable
 from typing import Any, ParamSpec, Protocol, TypeVar
 
+from ._annotations import hide_annotation, signature_of
 from ._base import BaseHold, escape_segment
 
 T = TypeVar("T")
@@ -16,6 +18,14 @@ P = ParamSpec("P")
 
 # The parameter that receives the hold.
 _HOLD = "hold"
+_GENERATOR_WORK = "a generator would run without the lock; use a `with` statement inside it"
+# The first two are the public base classes of the results of `contextmanager` and `asynccontextmanager`.
+_MANAGERS = (
+    contextlib.ContextDecorator,
+    contextlib.AsyncContextDecorator,
+    contextlib.closing,
+    contextlib.aclosing,
+)
 
 
 class HoldFirst(Protocol[P, T_co]):
@@ -48,11 +58,11 @@ class Decorated:
     """A function, and the names of its locks as templates of its arguments."""
 
     def __init__(self, function: Callable[..., Any], templates: tuple[str, ...]) -> None:
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError("a generator would run without the lock; use a `with` statement inside it")
+        if _is_generator_function(function):
+            raise TypeError(_GENERATOR_WORK)
         self._function = function
         self._templates = templates
-        self._inner = inspect.signature(function)
+        self._inner = signature_of(function)
         parameters = {name: it for name, it in self._inner.parameters.items() if name != _HOLD}
         self._outer = self._inner.replace(parameters=list(parameters.values()))
         for template in templates:
@@ -66,7 +76,7 @@ class Decorated:
     def wrap(self, wrapper: Callable[..., T]) -> Callable[..., T]:
         """Make `wrapper` look like the function. Frameworks must not see the hold's parameter."""
         functools.update_wrapper(wrapper, self._function)
-        wrapper.__annotations__ = {name: it for name, it in wrapper.__annotations__.items() if name != _HOLD}
+        hide_annotation(wrapper, self._function, _HOLD)
         wrapper.__dict__["__signature__"] = self._outer
         return wrapper
 
@@ -85,3 +95,25 @@ class Decorated:
         if _HOLD in self._inner.parameters:
             bound.arguments[_HOLD] = hold
         return self._function(*bound.args, **bound.kwargs)
+
+
+def refuse_generator(function: Callable[..., object], result: T) -> T:
+    """Return a function's result, unless the function's body would continue after the release.
+
+    Only the result shows this, because another decorator may run the generator to its end.
+    """
+    if _is_unfinished(result) and _is_generator_function(inspect.unwrap(function)):
+        raise TypeError(_GENERATOR_WORK)
+    return result
+
+
+def _is_generator_function(function: object) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def _is_unfinished(result: object) -> bool:
+    if inspect.isgenerator(result):
+        return result.gi_frame is not None
+    if inspect.isasyncgen(result):
+        return result.ag_frame is not None
+    return isinstance(result, _MANAGERS)

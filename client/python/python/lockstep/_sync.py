@@ -24,7 +24,7 @@ from ._base import (
     ending_block,
     seconds,
 )
-from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond
+from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_generator
 from ._errors import ClosedError, LockLostError
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
@@ -121,11 +121,11 @@ class Client(BaseClient):
         return Watch(self._client().observe_partitions(name), self)
 
 
-def _finished(result: T) -> T:
+def _finished(work: Callable[..., object], result: T) -> T:
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError(_ASYNC_WORK)
-    return result
+    return refuse_generator(work, result)
 
 
 class Lock(BaseLock):
@@ -214,7 +214,7 @@ class Lock(BaseLock):
                 hold._stop = stop
                 backoff.start_term()
                 with hold:
-                    result = None if stop.is_set() else _finished(work(hold))
+                    result = None if stop.is_set() else _finished(work, work(hold))
                     has_resigned = hold.release_requested
                 if not hold._was_lost and not has_resigned:
                     return result
@@ -252,7 +252,7 @@ class Lock(BaseLock):
         def wrapper(*args: Any, **kwargs: Any) -> T:
             arguments = decorated.bind(args, kwargs)
             with self._renamed(decorated.names(arguments)) as hold:
-                return cast(T, _finished(decorated.call(arguments, hold)))
+                return cast(T, _finished(function, decorated.call(arguments, hold)))
 
         return decorated.wrap(wrapper)
 
@@ -446,7 +446,7 @@ class _Supervisor:
 
     def _call_work(self, partition: Partition) -> BaseException | None:
         try:
-            _finished(self._work(partition))
+            _finished(self._work, self._work(partition))
         except (SystemExit, KeyboardInterrupt):
             raise
         except BaseException as error:

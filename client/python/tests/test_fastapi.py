@@ -1,0 +1,93 @@
+"""The guide's recipes in FastAPI, which reads annotations, and runs plain functions on 40 threads."""
+
+import asyncio
+import inspect
+import sys
+import time
+import typing
+from typing import Annotated, Any
+
+import httpx
+import pytest
+from fastapi import Depends, FastAPI
+
+import lockstep
+from conftest import NAME, example
+from lockstep import AsyncHold, Client, Hold
+
+pytestmark = pytest.mark.anyio
+
+BURST = 100
+
+ORDERS = f"""
+from pydantic import BaseModel
+
+class Order(BaseModel):
+    size: int
+
+    @client.lock("{NAME}")
+    def merge(self, hold: lockstep.Hold, other: Order) -> Order:
+        return Order(size=self.size + other.size)
+
+    @lockstep.AsyncClient().lock("{NAME}")
+    async def merge_all(self, others: list[Order]) -> Order | None:
+        return Order(size=self.size + sum(other.size for other in others))
+"""
+
+
+async def post(app: FastAPI, path: str, body: object = None) -> Any:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test") as http:
+        response = await http.post(path, json=body)
+    assert response.is_success, response.text
+    return response.json()
+
+
+async def assert_burst_is_served(app: FastAPI, client: Client) -> None:
+    requests = asyncio.gather(*(post(app, "/") for _ in range(BURST)))
+    await asyncio.wait([requests], timeout=30)
+    # Unlike a cancellation, this ends the waits of deadlocked threads.
+    client.close()
+    assert all(await requests)
+
+
+async def test_dependency_serves_more_requests_than_threads(lockstep_client: Client) -> None:
+    names: dict[str, Any] = {"lockstep": lockstep, "client": lockstep_client}
+    exec(example("def encoder()"), names)
+    app = FastAPI()
+
+    @app.post("/")
+    def encode(hold: Annotated[AsyncHold, Depends(names["encoder"])]) -> int:
+        time.sleep(0.01)
+        return hold.fence
+
+    await assert_burst_is_served(app, lockstep_client)
+
+
+async def test_decorated_route_serves_more_requests_than_threads(lockstep_client: Client) -> None:
+    app = FastAPI()
+
+    def pause() -> float:
+        return 0.01
+
+    @app.post("/")
+    @lockstep_client.semaphore(NAME, 4)
+    def encode(hold: Hold, seconds: Annotated[float, Depends(pause)]) -> int:
+        time.sleep(seconds)
+        return hold.fence
+
+    await assert_burst_is_served(app, lockstep_client)
+
+
+async def test_annotation_can_name_a_class_that_is_not_defined_yet(lockstep_client: Client) -> None:
+    names: dict[str, Any] = {"__name__": __name__, "lockstep": lockstep, "client": lockstep_client}
+    prelude = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
+    exec(prelude + ORDERS, names)
+    order = names["Order"](size=1)
+    assert list(inspect.signature(order.merge).parameters) == ["other"]
+    assert typing.get_type_hints(order.merge) == {"other": type(order), "return": type(order)}
+    app = FastAPI()
+    app.post("/one")(order.merge)
+    app.post("/all")(order.merge_all)
+    assert await post(app, "/one", {"size": 2}) == {"size": 3}
+    assert await post(app, "/all", [{"size": 2}, {"size": 3}]) == {"size": 6}
+    assert "Order" in app.openapi()["components"]["schemas"]
