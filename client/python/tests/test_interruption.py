@@ -37,6 +37,15 @@ LONG_FORMS = [
 HANDOFF = {"RETURN_VALUE", "END_SEND", "BEFORE_WITH", "BEFORE_ASYNC_WITH", "COPY", "SWAP", "LOAD_SPECIAL"}
 
 
+def next_operation(frame: FrameType) -> str:
+    code = frame.f_code.co_code
+    name = dis.opname[code[frame.f_lasti]]
+    # Python 3.14 calls `__enter__` with an ordinary `CALL`, which checks for signals only afterwards.
+    if name == "CALL" and dis.opname[code[frame.f_lasti - 2]] == "LOAD_SPECIAL":
+        return "BEFORE_WITH"
+    return name
+
+
 class Interrupt(BaseException):
     pass
 
@@ -53,7 +62,7 @@ class Interrupter:
             return None
         frame.f_trace = self
         frame.f_trace_opcodes = True
-        if event == "opcode" and dis.opname[frame.f_code.co_code[frame.f_lasti]] not in self.skipped:
+        if event == "opcode" and next_operation(frame) not in self.skipped:
             if (path := self.path(frame)) not in self.seen:
                 self.seen.add(path)
                 raise Interrupt
