@@ -30,4 +30,4 @@ jobs:
     with:
       commands: cargo build --locked -p lockstep && .ci/${{ matrix.language }} target/debug/lockstep
       cache: clients
-      timeout-minutes: 30
+      timeout-minutes: 45
