@@ -4,10 +4,11 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import sys
 import typing
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 
@@ -80,6 +81,11 @@ def rows(*_: object) -> Iterator[int]:
     yield 1
 
 
+class Rows:
+    def __call__(self) -> Iterator[int]:
+        yield 1
+
+
 async def async_rows(*_: object) -> AsyncIterator[int]:
     yield 1
 
@@ -93,6 +99,9 @@ def wrapped(function: Callable[..., Any], convert: Callable[[Any], Any]) -> Call
     [
         contextlib.contextmanager(rows),
         contextlib.asynccontextmanager(async_rows),
+        functools.partial(contextlib.contextmanager(rows), 1),
+        Rows(),
+        contextlib.contextmanager(functools.wraps(lambda: None)(lambda: (yield))),
         wrapped(rows, iter),
         wrapped(async_rows, aiter),
         wrapped(rows, contextlib.closing),
@@ -181,3 +190,10 @@ def check_types(client: Client, async_client: AsyncClient) -> None:
     second("1")  # type: ignore[arg-type]
     variadic("1")  # type: ignore[arg-type]
     asyncio.run(Shop().ship())  # type: ignore[call-arg]
+
+
+def test_unevaluated_annotation_may_unpack_keywords(lockstep_client: Client) -> None:
+    names: dict[str, Any] = {"Annotated": Annotated, "limits": {"max": 1}}
+    prelude = "" if sys.version_info >= (3, 14) else "from __future__ import annotations\n"
+    exec(prelude + "def merge(size: Annotated[int, dict(**limits)]) -> Undefined: return size", names)
+    assert lockstep_client.lock(NAME)(names["merge"])(1) == 1

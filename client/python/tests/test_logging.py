@@ -82,6 +82,21 @@ def test_signal_handler_interrupts_logging(
         signal.signal(signal.SIGUSR1, previous)
 
 
+def test_signal_handler_may_delete_its_arguments(lockstep_client: Client, handler: logging.Handler) -> None:
+    def interrupt(number: int, frame: object) -> None:
+        del number, frame
+        handler.filters.clear()
+        raise TimeoutError
+
+    handler.addFilter(lambda _: bool(signal.raise_signal(signal.SIGUSR1)))  # type: ignore[func-returns-value]
+    previous = signal.signal(signal.SIGUSR1, interrupt)
+    try:
+        with pytest.raises(TimeoutError):
+            lose_lock(lockstep_client)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+
 @pytest.mark.parametrize("library", ["gevent.monkey.patch_all", "eventlet.monkey_patch"])
 @pytest.mark.parametrize("is_preloaded", [False, True])
 def test_green_leader_logs_losses_to_a_file(

@@ -21,7 +21,11 @@ if sys.version_info >= (3, 14):
             return inspect.signature(function)
         except Exception:
             signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
-        quoted = inspect.signature(function, annotation_format=Format.STRING)
+        try:
+            quoted = inspect.signature(function, annotation_format=Format.STRING)
+        except Exception:
+            # Python cannot turn some expressions back into text, such as a call with `**options`.
+            return signature
         if _is_unresolved(signature.return_annotation):
             signature = signature.replace(return_annotation=quoted.return_annotation)
         parameters = [

@@ -102,9 +102,16 @@ def refuse_generator(function: Callable[..., object], result: T) -> T:
 
     Only the result shows this, because another decorator may run the generator to its end.
     """
-    if _is_unfinished(result) and _is_generator_function(inspect.unwrap(function)):
+    if _is_unfinished(result) and _wraps_generator_function(function):
         raise TypeError(_GENERATOR_WORK)
     return result
+
+
+def _wraps_generator_function(function: Callable[..., object]) -> bool:
+    inner = inspect.unwrap(function, stop=_is_generator_function)
+    if isinstance(inner, functools.partial):
+        return _wraps_generator_function(inner.func)
+    return _is_generator_function(inner) or _is_generator_function(inspect.unwrap(type(inner).__call__))
 
 
 def _is_generator_function(function: object) -> bool:

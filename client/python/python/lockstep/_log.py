@@ -12,6 +12,7 @@ import itertools
 import logging
 import os
 import select
+import signal
 import traceback
 from collections.abc import Iterator
 from types import ModuleType
@@ -78,14 +79,18 @@ def _ignoring_failure() -> Iterator[None]:
 
 
 def _is_from_signal_handler(error: Exception) -> bool:
-    """A signal handler can raise any class, but it is recognizable: it receives its caller's frame."""
+    """A signal handler can raise any class, but it is recognizable: it receives its caller's frame.
+
+    A handler that has deleted that argument is recognized by its code, if it is still installed.
+    """
+    installed = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     for caller, callee in itertools.pairwise(frames):
         call = inspect.getargvalues(callee)
         arguments = [call.locals.get(name) for name in call.args]
         if call.varargs and isinstance(rest := call.locals.get(call.varargs), tuple):
             arguments += rest
-        if any(argument is caller for argument in arguments):
+        if callee.f_code in installed or any(argument is caller for argument in arguments):
             return True
     return False
 
