@@ -3,8 +3,10 @@
 import contextlib
 import fcntl
 import os
+import re
 import resource
 import secrets
+import subprocess
 import time
 from pathlib import Path
 
@@ -80,6 +82,21 @@ def without_descriptors(process):
         yield
     finally:
         resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@only("java")
+def test_connect_needs_only_one_descriptor(cluster, start, name):
+    worker = start(ttl=TTL, KEEP_PROXY_ORDER="true")
+    fence = worker.acquire("a", name)
+    pid = worker.process.pid
+    connections = re.findall(rf"pid={pid},fd=(\d+)", subprocess.check_output(["ss", "-Htnp"], text=True))
+    # Only one descriptor is below the limit and free, even after the client has closed its connections.
+    used = {int(fd) for fd in os.listdir(f"/proc/{pid}/fd") if fd not in connections}
+    lowest_free = min(set(range(len(used) + 1)) - used)
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (lowest_free + 1, lowest_free + 1))
+    with cluster.killed(worker.servers[0]):
+        time.sleep(TTL + 2)
+        worker.expect_held("a", fence)
 
 
 shortages = pytest.mark.parametrize("shortage", [without_threads, without_descriptors])

@@ -3,19 +3,19 @@ package lockstep;
 import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.nio.channels.AsynchronousCloseException;
-import java.nio.channels.SelectionKey;
-import java.nio.channels.Selector;
 import java.nio.channels.SocketChannel;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.locks.LockSupport;
 
 /**
  * Opens sockets until one connects, and closes the others. A balancer may route each to another host, whereas the
  * kernel's retransmissions all go to the same one. See docs/design/http-clients.md.
  *
- * <p>The first socket stays open in case the path is only slow, and only its failure ends the race.
+ * <p>The first socket stays open in case the path is only slow, and only its failure ends the race. The sockets are
+ * polled, because a selector needs two more descriptors, which a process at its limit does not have.
  */
 final class ConnectRace {
     /** The mean time between two sockets, until {@link #BACKOFF_AFTER}. */
@@ -24,21 +24,20 @@ final class ConnectRace {
     private static final long BACKOFF_INTERVAL_MS = 2_000;
     /** Another socket replaces the second oldest. */
     private static final int SOCKETS_MAX = 3;
+    private static final long POLL_NANOS_MIN = 100_000;
+    private static final long POLL_NANOS_MAX = 25_000_000;
 
     /** The oldest is first. */
     private final List<SocketChannel> sockets = new ArrayList<>();
-    private volatile Selector selector;
     private volatile boolean isCancelled;
 
     /** Returns a connected channel in non-blocking mode. The time until the backoff counts from {@code silentSince}. */
     SocketChannel run(InetSocketAddress target, Deadline silentSince) throws IOException {
-        try (Selector opened = Selector.open()) {
-            selector = opened;
+        try {
             SocketChannel winner = awaitWinner(target, silentSince.plus(BACKOFF_AFTER));
             sockets.remove(winner);
             return winner;
         } finally {
-            selector = null;
             sockets.forEach(ConnectRace::close);
             sockets.clear();
         }
@@ -47,10 +46,6 @@ final class ConnectRace {
     /** Makes {@link #run} fail. Any thread may call it. */
     void cancel() {
         isCancelled = true;
-        Selector waiting = selector;
-        if (waiting != null) {
-            waiting.wakeup();
-        }
     }
 
     static void close(SocketChannel socket) {
@@ -63,6 +58,7 @@ final class ConnectRace {
 
     private SocketChannel awaitWinner(InetSocketAddress target, Deadline backoffStart) throws IOException {
         Deadline nextSocket = scheduleSocket(backoffStart);
+        long pollNanos = POLL_NANOS_MIN;
         open(target);
         while (!isCancelled && !Thread.currentThread().isInterrupted()) {
             for (SocketChannel socket : sockets) {
@@ -73,10 +69,9 @@ final class ConnectRace {
             if (nextSocket.hasPassed()) {
                 openExtra(target);
                 nextSocket = scheduleSocket(backoffStart);
-            } else {
-                // Rounds up, also because 0 would disable the timeout.
-                selector.select(nextSocket.remaining().toMillis() + 1);
             }
+            LockSupport.parkNanos(pollNanos);
+            pollNanos = Math.min(pollNanos + pollNanos / 4, POLL_NANOS_MAX);
         }
         throw new AsynchronousCloseException();
     }
@@ -86,16 +81,13 @@ final class ConnectRace {
         sockets.add(socket);
         socket.configureBlocking(false);
         socket.connect(target);
-        socket.register(selector, SelectionKey.OP_CONNECT);
     }
 
     private void openExtra(InetSocketAddress target) {
+        if (sockets.size() == SOCKETS_MAX) {
+            close(sockets.remove(1));
+        }
         try {
-            if (sockets.size() == SOCKETS_MAX) {
-                close(sockets.remove(1));
-                // A registered channel keeps its descriptor until the next selection.
-                selector.selectNow();
-            }
             open(target);
         } catch (IOException error) {
             // The other sockets may still connect.
