@@ -80,3 +80,12 @@ def test_unanswered_connects_are_bounded_and_back_off(start, name):
     opened_late = set().union(*late).difference(*early)
     assert len(opened_late) <= 24, "the connects have not backed off"
     worker.expect("a", "acquired")
+
+
+@only("node")
+def test_unneeded_connects_end_soon_because_they_would_delay_the_exit(start, name):
+    route(first=DEAD, count=1, then=DEAD)
+    worker = start(ttl=TTL, servers=["service", "proxy2"], KEEP_PROXY_ORDER="true")
+    with dropping(f"tcp dport {DEAD}"):
+        worker.acquire("a", name)
+        wait_until(lambda: not connecting(), "the worker is still connecting", 8)

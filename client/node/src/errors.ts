@@ -43,13 +43,13 @@ export class LockBusyError extends LockstepError {
 
 /** A `toJSON` method on the error would not be enough, because loggers copy an error's properties. */
 function withJsonForm(holder: Holder): Holder {
-  const toJSON = () => ({
-    ...holder,
-    requestId: String(holder.requestId),
-    token: String(holder.token),
-    fence: String(holder.fence),
-  });
-  return Object.defineProperty({ ...holder }, "toJSON", { value: toJSON });
+  return Object.defineProperty({ ...holder }, "toJSON", { value: holderToJson });
+}
+
+/** Reads the current fields, which a logger may have redacted. */
+function holderToJson(this: Holder): object {
+  const toJson = (value: unknown) => (typeof value === "bigint" ? String(value) : value);
+  return Object.fromEntries(Object.entries(this).map(([key, value]) => [key, toJson(value)]));
 }
 
 /** The lock or lease has ended. Stop the work, because another process may hold it. */

@@ -190,5 +190,7 @@ test("a busy error, or a copy of its properties, can be logged as JSON", async (
       assert.equal(JSON.parse(JSON.stringify(logged)).holders[0].fence, String(fence));
     }
     assert.equal(structuredClone(error.holders)[0].fence, fence);
+    error.holders[0].value = "[Redacted]";
+    assert.equal(JSON.parse(JSON.stringify(error)).holders[0].value, "[Redacted]");
   });
 });

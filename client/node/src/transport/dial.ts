@@ -13,6 +13,8 @@ const RACE_BACKOFF_AFTER_MS = 3_000;
 const RACE_BACKOFF_INTERVAL_MS = 2_000;
 /** Another socket replaces the second oldest. */
 const SOCKETS_MAX = 3;
+/** An unanswered connect keeps the process alive despite `unref`, so it ends this long after its last request. */
+const UNNEEDED_TIMEOUT_MS = 3_000;
 const DIAL_TIMEOUT_MS = 20_000;
 
 /** One IP address of a proxy. */
@@ -34,6 +36,7 @@ export class Dial {
   readonly #startedAtMs = performance.now();
   /** The first is the winner, or else the oldest, whose path may only be slow. Only its failure ends the dial. */
   #sockets: net.Socket[] = [];
+  readonly #unneededTimer = setTimeout(() => this.cancel(), UNNEEDED_TIMEOUT_MS).unref();
   #raceTimer: NodeJS.Timeout | undefined;
   #isCancelled = false;
 
@@ -60,6 +63,11 @@ export class Dial {
       .finally(() => clearTimeout(timeout));
   }
 
+  /** Records that a request is waiting for a connection. */
+  markNeeded(): void {
+    if (this.connectedAtMs === Number.POSITIVE_INFINITY) this.#unneededTimer.refresh();
+  }
+
   cancel(): void {
     this.#isCancelled = true;
     this.#endRace();
@@ -74,6 +82,7 @@ export class Dial {
 
   #endRace(winner?: net.Socket): void {
     clearTimeout(this.#raceTimer);
+    clearTimeout(this.#unneededTimer);
     for (const socket of this.#sockets) {
       if (socket !== winner) socket.destroy();
     }

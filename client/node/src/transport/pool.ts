@@ -91,6 +91,7 @@ export class Pool {
         connection.send(exchange);
       }
     }
+    if (this.#queuedCount > 0) for (const dial of this.#dials) dial.markNeeded();
     while (this.#needsDial()) this.#dial();
   }
 
