@@ -20,8 +20,8 @@ const SHARE_MAX: Duration = Duration::from_millis(500);
 /// The most pending lookups of one name. Each occupies a thread.
 const LOOKUPS_MAX: usize = 8;
 const NAMES_MAX: usize = 1_024;
-/// The delay before a failed prefetch is repeated doubles from 2 s to this. Behind a load balancer, the nodes'
-/// own names may never resolve.
+/// The delay before a failed prefetch is repeated doubles from 2 s to this. Behind a load balancer, the
+/// nodes' own names may never resolve.
 const PREFETCH_DELAY_MAX: Duration = Duration::from_secs(60);
 
 type LookUp = fn(&str) -> io::Result<Vec<SocketAddr>>;

@@ -605,7 +605,7 @@ mod tests {
         );
     }
 
-    /// The deadline can pass on its way to a supervisor that is slow to start.
+    /// The deadline can pass before a slow supervisor reads it.
     #[tokio::test]
     async fn supervisor_starts_no_command_that_it_would_have_to_stop() {
         let soon = clock::now().plus_ms(1_000);
