@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage, createHook } from "node:async_hooks";
 import { execFileSync, spawn } from "node:child_process";
+import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { once } from "node:events";
 import * as fs from "node:fs";
 import { tmpdir } from "node:os";
@@ -193,4 +194,18 @@ test("a busy error, or a copy of its properties, can be logged as JSON", async (
     error.holders[0].value = "[Redacted]";
     assert.equal(JSON.parse(JSON.stringify(error)).holders[0].value, "[Redacted]");
   });
+});
+
+test("a blocked event loop does not look like an unanswered connect", async (t) => {
+  let needless = 0;
+  const onSocket = ({ socket }) => {
+    socket.once("close", () => {
+      if (socket.bytesWritten === 0) needless++;
+    });
+    setImmediate(() => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 400));
+  };
+  subscribe("net.client.socket", onSocket);
+  t.after(() => unsubscribe("net.client.socket", onSocket));
+  await server.client().withLock("/ls/test/blocked", () => sleep(50));
+  assert.equal(needless, 0);
 });

@@ -4,8 +4,10 @@ package pool
 
 import (
 	"context"
+	"errors"
 	"math/rand/v2"
 	"net"
+	"syscall"
 	"time"
 )
 
@@ -18,51 +20,63 @@ const (
 	extraSocketsMax = 2
 )
 
-type connectResult struct {
-	socket net.Conn
-	err    error
-}
+var errOvertaken = errors.New("another socket has connected")
 
 // raceConnect opens sockets until one connects, and closes the others. A balancer may route each to another host, whereas
 // the kernel's retransmissions all go to the same one.
 //
 // The first socket stays open in case the path is only slow, and only its failure ends the race.
 func raceConnect(ctx context.Context, target string) (net.Conn, error) {
-	ctx, cancelAll := context.WithCancel(ctx)
-	defer cancelAll()
+	ctx, cancelAll := context.WithCancelCause(ctx)
+	defer cancelAll(nil)
 	ended := make(chan struct{})
 	defer close(ended)
-	results := make(chan connectResult)
-	open := func(ctx context.Context, isExtra bool) {
+	winner := make(chan net.Conn)
+	openExtra := func(ctx context.Context) {
 		socket, err := new(net.Dialer).DialContext(ctx, "tcp", target)
-		if err != nil && isExtra {
+		if err != nil {
 			return
 		}
+		cancelAll(errOvertaken)
 		select {
-		case results <- connectResult{socket: socket, err: err}:
+		case winner <- socket:
 		case <-ended:
-			if err == nil {
-				socket.Close()
-			}
+			socket.Close()
 		}
 	}
+	dialer := net.Dialer{Control: func(_, _ string, first syscall.RawConn) error {
+		go openExtras(ctx, first, openExtra)
+		return nil
+	}}
+	// The first socket uses this goroutine, because a handover to another is slow in a process that lacks CPU time.
+	socket, err := dialer.DialContext(ctx, "tcp", target)
+	if err != nil && context.Cause(ctx) == errOvertaken {
+		return <-winner, nil
+	}
+	return socket, err
+}
 
+// openExtras calls open at intervals, until ctx ends or the first socket has connected.
+func openExtras(ctx context.Context, first syscall.RawConn, open func(context.Context)) {
 	startedAt := time.Now()
-	go open(ctx, false)
-	var cancelExtras []context.CancelFunc
+	var cancels []context.CancelFunc
 	for {
 		select {
-		case result := <-results:
-			return result.socket, result.err
+		case <-ctx.Done():
+			return
 		case <-time.After(raceDelay(time.Since(startedAt))):
 		}
-		if len(cancelExtras) == extraSocketsMax {
-			cancelExtras[0]()
-			cancelExtras = cancelExtras[1:]
+		if isConnected(first) {
+			// Its goroutine is only waiting for CPU time.
+			return
+		}
+		if len(cancels) == extraSocketsMax {
+			cancels[0]()
+			cancels = cancels[1:]
 		}
 		extra, cancel := context.WithCancel(ctx)
-		cancelExtras = append(cancelExtras, cancel)
-		go open(extra, true)
+		cancels = append(cancels, cancel)
+		go open(extra)
 	}
 }
 

@@ -38,6 +38,7 @@ export class Dial {
   #sockets: net.Socket[] = [];
   readonly #unneededTimer = setTimeout(() => this.cancel(), UNNEEDED_TIMEOUT_MS).unref();
   #raceTimer: NodeJS.Timeout | undefined;
+  #nextOpen: NodeJS.Immediate | undefined;
   #isCancelled = false;
 
   constructor(target: Target, secureContext: tls.SecureContext, owner: Owner) {
@@ -51,7 +52,10 @@ export class Dial {
         establish(target.url, socket, owner).then(resolve, (error) => {
           if (socket === this.#sockets[0]) reject(error);
         });
-        this.#raceTimer = setTimeout(open, this.#raceDelayMs()).unref();
+        this.#raceTimer = setTimeout(() => {
+          // After a blocked event loop, timers run before the event of a socket that has connected.
+          this.#nextOpen = setImmediate(open);
+        }, this.#raceDelayMs()).unref();
       };
       open();
     })
@@ -82,6 +86,7 @@ export class Dial {
 
   #endRace(winner?: net.Socket): void {
     clearTimeout(this.#raceTimer);
+    clearImmediate(this.#nextOpen);
     clearTimeout(this.#unneededTimer);
     for (const socket of this.#sockets) {
       if (socket !== winner) socket.destroy();
