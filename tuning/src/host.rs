@@ -9,6 +9,18 @@ pub(crate) fn observe() -> Vec<Check> {
     vec![governor(), clocksource(), hugepages(), backlog()]
 }
 
+pub(crate) fn iowait(is_avoidable: bool) -> Check {
+    let rationale = "tools such as vmstat show iowait as time spent waiting for a disk";
+    if is_avoidable {
+        return Check::new("iowait", CheckStatus::Ok, "an idle node causes none", rationale, None);
+    }
+    let observed = "this kernel lacks IORING_ENTER_NO_IOWAIT (Linux 6.15), so an idle node can show up to one \
+        core of iowait per shard, although those cores and the disk are free";
+    let advice = "do not alert on this host's iowait; to detect a slow disk, watch \
+        lockstep_wal_write_duration_seconds";
+    Check::new("iowait", CheckStatus::Warning, observed, rationale, Some(advice))
+}
+
 fn setting(path: &str) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }

@@ -13,6 +13,7 @@ pub use measurements::{DurableWrites, Measurements};
 use std::fmt;
 
 use lockstep_io::probe::{self, CheckResult, Requirements};
+use lockstep_io::{Backend, IoMode};
 use serde::Serialize;
 
 /// The outcome of a check.
@@ -74,6 +75,9 @@ pub fn check_host(needs: &Requirements) -> (Vec<Check>, Option<Measurements>) {
     let measurements = is_writable.then(|| Measurements::measure(&needs.directory));
     checks.extend(measurements.iter().map(disk::latency));
     checks.extend(host::observe());
+    if needs.io != IoMode::Only(Backend::Epoll) {
+        checks.extend(probe::can_avoid_iowait().map(host::iowait));
+    }
     (checks, measurements.and_then(Result::ok))
 }
 

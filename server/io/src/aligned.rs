@@ -1,4 +1,4 @@
-//! Page-aligned, zeroed, fixed-size memory for O_DIRECT and io_uring.
+//! Aligned, zeroed, fixed-size memory for O_DIRECT and io_uring.
 //!
 //! An allocation keeps its address until it is dropped, so buffers cannot grow. [`AlignedBuf`] is exclusively
 //! owned and derefs to a slice. [`Region`] may be shared with the kernel and exposes only raw pointers.
@@ -9,20 +9,21 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
 
-/// Buffer alignment in bytes: one page, which is at least the logical block size of any supported disk.
+/// Buffer alignment in bytes, which is at least the logical block size of any supported disk.
 pub const ALIGNMENT: usize = 4096;
 
-/// A raw, zeroed, page-aligned allocation whose address can be passed to the kernel.
+/// A raw, zeroed, aligned allocation whose address can be passed to the kernel.
 pub(crate) struct Region {
     base: NonNull<u8>,
     layout: Layout,
 }
 
 impl Region {
-    /// Allocates `len` zeroed bytes, but at least one so that the pointer never dangles.
-    pub(crate) fn zeroed(len: usize) -> Self {
+    /// Allocates `len` zeroed bytes, but at least one so that the pointer never dangles. `alignment` must be
+    /// a power of two.
+    pub(crate) fn zeroed(len: usize, alignment: usize) -> Self {
         let layout =
-            Layout::from_size_align(len.max(1), ALIGNMENT).expect("buffer size overflows the address space");
+            Layout::from_size_align(len.max(1), alignment).expect("buffer size overflows the address space");
         // SAFETY: the layout has a non-zero size (`max(1)` above).
         let base = unsafe { alloc_zeroed(layout) };
         let Some(base) = NonNull::new(base) else { handle_alloc_error(layout) };
@@ -55,7 +56,7 @@ unsafe impl Sync for AlignedBuf {}
 impl AlignedBuf {
     /// Allocates a zeroed buffer of exactly `len` bytes.
     pub fn zeroed(len: usize) -> Self {
-        Self { region: Region::zeroed(len), len }
+        Self { region: Region::zeroed(len, ALIGNMENT), len }
     }
 
     pub(crate) fn base(&self) -> *mut u8 {

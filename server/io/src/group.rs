@@ -8,7 +8,9 @@ use std::cell::Cell;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use crate::aligned::Region;
+use rustix::param::page_size;
+
+use crate::aligned::{ALIGNMENT, Region};
 
 /// The kernel's `io_uring_buf`. The last field of slot 0 holds the ring's tail.
 #[repr(C)]
@@ -35,8 +37,9 @@ impl BufferGroup {
         assert!(count.is_power_of_two(), "buffer count must be a power of two, got {count}");
         assert!(size > 0, "buffer size must be non-zero");
         Self {
-            slots: Region::zeroed(usize::from(count) * size_of::<Slot>()),
-            buffers: Region::zeroed(usize::from(count) * size as usize),
+            // The kernel requires a page boundary. A page has 16 or 64 KiB on some Arm machines.
+            slots: Region::zeroed(usize::from(count) * size_of::<Slot>(), page_size()),
+            buffers: Region::zeroed(usize::from(count) * size as usize, ALIGNMENT),
             count,
             size,
             tail: Cell::new(0),

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use io_uring::{IoUring, Probe, opcode};
 use procfs::process::Process;
-use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::fs::{AtFlags, FsWord, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -25,6 +25,11 @@ use crate::{Backend, IoMode, Ring, RingConfig, SocketIo};
 /// Starts the name of every file that a host check or measurement briefly creates in a data directory. A
 /// crash can leave such a file behind.
 pub const SCRATCH_PREFIX: &str = ".probe-";
+
+// The `statfs` magic numbers of the copy-on-write file systems.
+const BCACHEFS: FsWord = 0xca45_1a4e;
+const BTRFS: FsWord = 0x9123_683e;
+const ZFS: FsWord = 0x2fc1_2fc1;
 
 /// The resources that the server requires from the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,6 +63,8 @@ pub enum HostCheck {
     DirectIo,
     /// The mount does not ignore syncs.
     Syncs,
+    /// The file system overwrites data in place.
+    Overwrites,
 }
 
 impl HostCheck {
@@ -72,6 +79,7 @@ impl HostCheck {
                 "without io_uring, the server falls back to epoll, which needs more system calls"
             }
             Self::Syncs => "a node that loses acknowledged writes can cause a lock to be granted twice",
+            Self::Overwrites => "on a full disk, a node keeps running by overwriting its preallocated log",
             Self::RingFeatures => {
                 "the shard loop relies on deferred task work, multishot receives and provided buffers"
             }
@@ -96,6 +104,7 @@ impl fmt::Display for HostCheck {
             Self::LockedMemory => "locked memory",
             Self::OpenFiles => "open files",
             Self::Syncs => "syncs",
+            Self::Overwrites => "overwrites in place",
             Self::DirectIo => "direct durable writes",
         })
     }
@@ -121,7 +130,10 @@ pub fn run_checks(requirements: &Requirements) -> Vec<CheckResult> {
         let is_fatal = match outcome {
             Ok(_)
             | Err(
-                ProbeError::NoDirectIo { .. } | ProbeError::VolatileOverlay { .. } | ProbeError::MountUnknown,
+                ProbeError::NoDirectIo { .. }
+                | ProbeError::VolatileOverlay { .. }
+                | ProbeError::MountUnknown
+                | ProbeError::CopyOnWrite { .. },
             ) => false,
             Err(_) => needs_io_uring || !check.concerns_io_uring(),
         };
@@ -148,6 +160,10 @@ pub fn run_checks(requirements: &Requirements) -> Vec<CheckResult> {
     }
     record(HostCheck::DirectIo, direct_io(&requirements.directory));
     record(HostCheck::Syncs, check_syncs(&requirements.directory));
+    // `DirectIo` has reported a directory that cannot be examined.
+    if let Ok(status) = rustix::fs::statfs(&requirements.directory) {
+        record(HostCheck::Overwrites, check_overwrites(&requirements.directory, status.f_type));
+    }
     results
 }
 
@@ -190,6 +206,20 @@ pub fn io_uring(memlock_bytes: u64) -> Result<(), ProbeError> {
         }
         _ => Ok(()),
     }
+}
+
+/// Returns whether a thread can wait in io_uring without the kernel counting that time as iowait, or `None`
+/// if the server cannot use io_uring.
+pub fn can_avoid_iowait() -> Option<bool> {
+    Some(small_ring(0).ok()?.params().is_feature_no_iowait())
+}
+
+fn check_overwrites(directory: &Path, magic: FsWord) -> Result<String, ProbeError> {
+    let filesystem = filesystem_name(magic);
+    if [BCACHEFS, BTRFS, ZFS].contains(&magic) {
+        return Err(ProbeError::CopyOnWrite { directory: directory.to_owned(), filesystem });
+    }
+    Ok(format!("{filesystem} is not a known copy-on-write file system"))
 }
 
 fn check_syncs(directory: &Path) -> Result<String, ProbeError> {
@@ -252,8 +282,6 @@ fn ring_setup_error(error: &io::Error, memory_needed: u64) -> ProbeError {
         _ => ProbeError::RingFailed { error: error.to_string() },
     }
 }
-
-const PAGE: u64 = 4096;
 
 fn check_features(uring: &IoUring) -> Result<String, ProbeError> {
     let parameters = uring.params();
@@ -329,7 +357,7 @@ fn make_rings(requirements: &Requirements) -> io::Result<()> {
 /// Estimates the locked memory in bytes: queues and buffer rings, rounded up to pages. The buffers themselves
 /// are not locked.
 fn ring_bytes(requirements: &Requirements) -> u64 {
-    let pages = |bytes: u64| bytes.next_multiple_of(PAGE);
+    let pages = |bytes: u64| bytes.next_multiple_of(rustix::param::page_size() as u64);
     let queues = pages(64 * u64::from(requirements.ring.submission_entries))
         + pages(
             16 * u64::from(requirements.ring.completion_entries)
@@ -456,16 +484,17 @@ pub fn filesystem(path: &Path) -> io::Result<String> {
 }
 
 /// Maps a `statfs` magic number to a file system name.
-fn filesystem_name(magic: rustix::fs::FsWord) -> String {
+fn filesystem_name(magic: FsWord) -> String {
     let name = match magic {
         0xef53 => "ext4",
         0x5846_5342 => "xfs",
-        0x9123_683e => "btrfs",
+        BCACHEFS => "bcachefs",
+        BTRFS => "btrfs",
         0x0102_1994 => "tmpfs",
         0x8584_58f6 => "ramfs",
         0x794c_7630 => "overlayfs",
         0x6969 => "nfs",
-        0x2fc1_2fc1 => "zfs",
+        ZFS => "zfs",
         0xf2f5_2010 => "f2fs",
         0x6573_5546 => "fuse",
         0x0102_1997 => "9p",

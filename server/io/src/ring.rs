@@ -14,7 +14,7 @@ use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use io_uring::types::{CancelBuilder, Fd, Fixed, SubmitArgs, Timespec};
-use io_uring::{IoUring, opcode, squeue};
+use io_uring::{EnterFlags, IoUring, opcode, squeue};
 
 use crate::aligned::Pinned;
 use crate::descriptor::{Descriptors, Key};
@@ -66,6 +66,9 @@ pub struct Ring {
     /// Whether the kernel supports `min_wait_usec` (6.12+): wait for several completions, but accept one
     /// after a timeout.
     has_min_wait: bool,
+    /// `NO_IOWAIT`, if the kernel supports it (6.15+). Receives are always in flight, so the kernel would
+    /// otherwise report an idle thread as waiting for a disk.
+    wait_flags: EnterFlags,
     /// Number of queued sends that are expected to complete within the next wait.
     pub(crate) inline_sends: Cell<u32>,
     /// Number of `submit_and_wait` calls so far.
@@ -99,6 +102,8 @@ impl Ring {
             uring.submitter().register_files_sparse(config.registered_files)?;
         }
         let has_min_wait = uring.params().is_feature_min_timeout();
+        let mut wait_flags = EnterFlags::empty();
+        wait_flags.set(EnterFlags::NO_IOWAIT, uring.params().is_feature_no_iowait());
         let ring = Self {
             uring: RefCell::new(uring),
             ops: RefCell::new(ManuallyDrop::new(Ops::default())),
@@ -108,6 +113,7 @@ impl Ring {
             waker: Waker::new()?,
             has_registered_files: config.registered_files > 0,
             has_min_wait,
+            wait_flags,
             inline_sends: Cell::new(0),
             iterations: Cell::new(0),
             is_dropping: Cell::new(false),
@@ -292,7 +298,8 @@ impl Driver for Ring {
         } else {
             (1, arguments)
         };
-        let outcome = self.uring.borrow().submitter().submit_with_args(want, &arguments);
+        let outcome =
+            self.uring.borrow().submitter().submit_with_args_and_flags(want, &arguments, self.wait_flags);
         self.run_deferred_tasks(sends as usize);
         self.flush_backlog();
         match outcome {

@@ -76,6 +76,13 @@ pub enum ProbeError {
         /// The data directory.
         directory: PathBuf,
     },
+    /// The file system allocates new blocks for every write, so preallocation reserves no space for the log.
+    CopyOnWrite {
+        /// The data directory.
+        directory: PathBuf,
+        /// The file system type.
+        filesystem: String,
+    },
     /// The mount options of the data directory could not be read.
     MountUnknown,
     /// A durable write in the data directory failed.
@@ -100,11 +107,7 @@ impl fmt::Display for ProbeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::IoUringMissing { release } => {
-                write!(
-                    f,
-                    "this kernel ({release}) does not support io_uring; Linux 6.1 or later with io_uring \
-                 is required"
-                )
+                write!(f, "this kernel ({release}) does not support io_uring")
             }
             Self::IoUringDisabled { level } => write!(
                 f,
@@ -127,17 +130,20 @@ impl fmt::Display for ProbeError {
                  acknowledged writes",
                 directory.display()
             ),
+            Self::CopyOnWrite { directory, filesystem } => write!(
+                f,
+                "{} is on {filesystem}, a copy-on-write file system, where overwriting the log needs free \
+                 space; if it fills up, the node can crash, and may not restart until space is freed",
+                directory.display()
+            ),
             Self::KernelTooOld { release } => write!(
                 f,
-                "this kernel ({release}) lacks io_uring's SINGLE_ISSUER and DEFER_TASKRUN; Linux 6.1 \
-                 or later is required"
+                "io_uring in this kernel ({release}) lacks SINGLE_ISSUER and DEFER_TASKRUN, which Linux 6.1 \
+                 and later have"
             ),
-            Self::FeaturesMissing { missing, release } => write!(
-                f,
-                "io_uring in this kernel ({release}) lacks {}; Linux 6.1 or later with these features \
-                 is required",
-                missing.join(", ")
-            ),
+            Self::FeaturesMissing { missing, release } => {
+                write!(f, "io_uring in this kernel ({release}) lacks {}", missing.join(", "))
+            }
             Self::RingFailed { error } => {
                 write!(f, "failed to create an io_uring of the required size: {error}")
             }
@@ -174,7 +180,8 @@ impl ProbeError {
     pub fn remedy(&self) -> String {
         match self {
             Self::IoUringMissing { .. } | Self::KernelTooOld { .. } | Self::FeaturesMissing { .. } => {
-                "run Linux 6.1 or later, built with CONFIG_IO_URING".to_owned()
+                "for io_uring, run Linux 6.1 or later, built with CONFIG_IO_URING; otherwise use --io epoll"
+                    .to_owned()
             }
             Self::IoUringDisabled { .. } => "set it with: sysctl -w kernel.io_uring_disabled=0".to_owned(),
             Self::IoUringFiltered | Self::IoUringForbidden => {
@@ -197,7 +204,7 @@ impl ProbeError {
             Self::DirectoryUnusable { .. } => {
                 "create it, make it writable for this user, or free space on its disk".to_owned()
             }
-            Self::DirectIo { .. } | Self::NoDirectIo { .. } => {
+            Self::DirectIo { .. } | Self::NoDirectIo { .. } | Self::CopyOnWrite { .. } => {
                 "put the data directory on ext4 or xfs on a local disk".to_owned()
             }
         }

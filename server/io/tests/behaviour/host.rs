@@ -31,11 +31,12 @@ fn probe_passes_and_leaves_no_files() {
         HostCheck::LockedMemory,
         HostCheck::DirectIo,
         HostCheck::Syncs,
+        HostCheck::Overwrites,
     ];
     assert_eq!(checks, all);
     for result in &results {
         assert!(
-            result.outcome.is_ok() || result.check == HostCheck::Syncs,
+            result.outcome.is_ok() || matches!(result.check, HostCheck::Syncs | HostCheck::Overwrites),
             "{}: {:?}",
             result.check,
             result.outcome
@@ -70,4 +71,18 @@ fn open_files_error_includes_current_and_required_limit() {
     let message = error.to_string();
     assert!(message.contains(&soft.to_string()) && message.contains(&needed.to_string()), "{message}");
     assert!(error.remedy().contains("LimitNOFILE=1099511627776"));
+}
+
+/// These errors also explain why a node uses epoll.
+#[test]
+fn old_kernel_is_not_called_unsupported() {
+    let release = || "5.10.0".to_owned();
+    for error in [
+        ProbeError::IoUringMissing { release: release() },
+        ProbeError::KernelTooOld { release: release() },
+        ProbeError::FeaturesMissing { missing: vec!["EXT_ARG"], release: release() },
+    ] {
+        assert!(!error.to_string().contains("required"), "{error}");
+        assert!(error.remedy().contains("--io epoll"), "{}", error.remedy());
+    }
 }
