@@ -127,6 +127,14 @@ fn write_man_pages(args: &ManPagesArgs) -> u8 {
     }
 }
 
+/// If this process is root and `directory` belongs to another user, returns the id of that user, who could
+/// not read the files that this process creates there.
+#[cfg(target_os = "linux")]
+fn owner_locked_out(directory: &std::path::Path) -> Option<u32> {
+    let owner = rustix::fs::stat(directory).ok()?.st_uid;
+    (owner != 0 && rustix::process::geteuid().is_root()).then_some(owner)
+}
+
 /// Runs a server with logging, and reports its error in the same format.
 #[cfg(target_os = "linux")]
 fn run_logged(format: logging::LogFormat, serve: impl FnOnce() -> anyhow::Result<()>) -> u8 {

@@ -22,6 +22,10 @@ use super::url::ObjectUrl;
 /// A series has the levels `CLUSTER/epoch-N/FILE`.
 const DEPTH_MAX: usize = 3;
 
+/// To a process in systemd's sandbox, a writable file system appears to be read-only.
+pub(super) const READ_ONLY_ADVICE: &str = "check that the backup directory is mounted read-write. Under \
+    systemd, it must also be in the unit's ReadWritePaths, and exist when the node starts";
+
 pub(super) struct Directory {
     /// The location that the user named. It is never created, because its absence may mean a missing mount.
     pub(super) root: ObjectUrl,
@@ -125,7 +129,11 @@ async fn blocking<T: Send + 'static>(
             io::ErrorKind::PermissionDenied => ErrorKind::Denied,
             _ => ErrorKind::Other,
         };
-        StoreError { kind, message: format!("{url}: {error}") }
+        let message = match error.kind() {
+            io::ErrorKind::ReadOnlyFilesystem => format!("{url}: {error}; {READ_ONLY_ADVICE}"),
+            _ => format!("{url}: {error}"),
+        };
+        StoreError { kind, message }
     })
 }
 

@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
+use super::directory::READ_ONLY_ADVICE;
 use super::url::ObjectUrl;
 use super::{EXIT_ROLLED_BACK, NO_S3};
 
@@ -121,7 +122,11 @@ impl BackupConfig {
         self.has_backups().await?;
         if self.prefix.is_local() {
             rustix::fs::access(&self.prefix.key, rustix::fs::Access::WRITE_OK).map_err(|error| {
-                format!("{}: {error}; make the directory writable for the server's user", self.prefix)
+                let advice = match error {
+                    rustix::io::Errno::ROFS => READ_ONLY_ADVICE,
+                    _ => "make the directory writable for the server's user",
+                };
+                format!("{}: {error}; {advice}", self.prefix)
             })?;
         }
         Ok(())

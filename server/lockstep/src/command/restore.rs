@@ -10,7 +10,6 @@ mod source;
 mod survivors;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -201,13 +200,13 @@ fn restore_backups(args: &RestoreArgs) -> Result<Summary, Failure> {
 
 /// Keeps root from filling another user's directory with files that only root can read.
 fn check_user(data: &Path) -> Result<(), Failure> {
-    match data.metadata().map(|metadata| metadata.uid()) {
-        Ok(owner @ 1..) if rustix::process::geteuid().is_root() => fail(format!(
+    match super::owner_locked_out(data) {
+        Some(owner) => fail(format!(
             "nothing was changed: {} belongs to uid {owner}, who could not read files that root writes; \
              run this command as the user of `lockstep serve`",
             data.display()
         )),
-        Ok(_) | Err(_) => Ok(()),
+        None => Ok(()),
     }
 }
 

@@ -20,7 +20,7 @@ use lockstep_wal::Superblock;
 use lockstep_wire::Placement;
 
 use super::logging::LogFormat;
-use super::{run_logged, shutdown};
+use super::{owner_locked_out, run_logged, shutdown};
 use crate::backup::schedule;
 use crate::config::{self, NodeArgs, ServeConfig};
 use crate::http;
@@ -65,6 +65,15 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
             names = settings.unknown_names.join(","),
             "`leader_priority` has names that are not in `cluster.members`; unless those nodes joined later, \
              correct them"
+        );
+    }
+    // Not an error, because a container may always run as root on a user's volume.
+    if let Some(owner) = owner_locked_out(&settings.node.data) {
+        tracing::warn!(
+            "running as root, but {} belongs to uid {owner}, who cannot read the files that root creates \
+             there; if the node will run as that user, as it does under systemd, run this command as that \
+             user instead",
+            settings.node.data.display()
         );
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -283,6 +283,34 @@ fn root_leaves_no_files_that_the_service_cannot_read() {
     std::fs::create_dir(cli.path("data-1")).unwrap();
     chown(cli.path("data-1"), Some(NOBODY), None).unwrap();
     cli.fails("restore --config node-1.toml --epoch 1 --grace 0s backups", 70, "belongs to uid 65534");
+
+    // `serve` only warns, because a container may always run as root.
+    let node = cli.spawn("serve --config node-1.toml");
+    let log = await_stderr(&node, "the data directory is empty");
+    assert!(log.contains("running as root") && log.contains("belongs to uid 65534"), "{log}");
+}
+
+/// systemd's sandbox consists of such mounts.
+#[test]
+fn read_only_directory_names_the_sandbox_setting() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let backups = cli.path("backups");
+    std::fs::create_dir(&backups).unwrap();
+    cli.write("edited.toml", &format!("backup.url = '{}'\n{}", backups.display(), cli.read("node-1.toml")));
+    let sandboxed = |line: &str| {
+        let mut command = cli.command("unshare");
+        command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        let script = format!("mount -t tmpfs -o ro none backups && exec \"$0\" {line}");
+        command.args(["--mount", "sh", "-c", &script]).arg(lockstep_local::program());
+        command
+    };
+    if !sandboxed("--version").output().is_ok_and(|output| output.status.success()) {
+        return lockstep_local::skip("needs a mount namespace");
+    }
+    for line in ["snapshot save backups", "serve --check --config edited.toml"] {
+        expect_exit(Process::spawn(sandboxed(line)), 70, "ReadWritePaths");
+    }
 }
 
 /// Follows "Restore from volume snapshots" in docs/ops/restore.md.
