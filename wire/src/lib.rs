@@ -36,6 +36,7 @@ mod record;
 pub mod reply;
 pub mod request;
 pub mod rng;
+mod role;
 pub mod route;
 mod rows;
 pub mod secret;
@@ -60,6 +61,7 @@ pub use name::{
 pub use placement::{CellSet, Placement, ShardView};
 pub use quarantine::{LOG_CONFLICT_ADVICE, Quarantine};
 pub use record::{HardStatePayload, RecordKind};
+pub use role::{ReplicaRole, UnknownRole};
 pub use rows::{Rows, RowsIter};
 pub use snapshot::{BackupChunk, SnapshotChunk, SnapshotId, SnapshotOutcome, SnapshotReply};
 pub use status::{Retry, Status};

@@ -16,13 +16,3 @@ byte_enum! {
         LogConflict = 2,
     }
 }
-
-impl Quarantine {
-    /// The role that the replica reports in its status.
-    pub fn role_name(self) -> &'static str {
-        match self {
-            Quarantine::LostEntries => "lost-entries",
-            Quarantine::LogConflict => "log-conflict",
-        }
-    }
-}

@@ -26,7 +26,7 @@ use lockstep_wire::request::AdminRequest;
 pub use lockstep_wire::route::{AbortReason, NamespaceRow, Route, RouteState};
 use lockstep_wire::{CellId, SessionName, routing_name};
 #[doc(hidden)]
-pub use lockstep_wire::{FeatureLevel, Levels, NodeId, SnapshotId, Term};
+pub use lockstep_wire::{FeatureLevel, Levels, NodeId, ReplicaRole, SnapshotId, Term};
 
 pub use self::diagnosis::{LockHistory, PastHold};
 #[doc(hidden)]

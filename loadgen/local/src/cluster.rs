@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use lockstep_tls::ClientTls;
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, ReplicaRole};
 use tempfile::TempDir;
 
 use crate::connection::{Connection, NodeStatus};
@@ -213,7 +213,7 @@ impl Cluster {
     pub fn leader_among(&self, nodes: &[usize], cell: CellId) -> Option<usize> {
         let all =
             nodes.iter().filter_map(|index| self.node_status(*index, cell).map(|status| (*index, status)));
-        let leaders = all.filter(|(_, status)| status.role == "leader");
+        let leaders = all.filter(|(_, status)| status.role == ReplicaRole::Leader);
         leaders.max_by_key(|(_, status)| status.term).map(|(index, _)| index)
     }
 

@@ -16,7 +16,9 @@ use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::policy::BearerToken;
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Request, kind};
-use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, NodeId, Status, namespace_in_cell};
+use lockstep_wire::{
+    CellId, CellSet, ClusterId, Correlation, NodeId, ReplicaRole, Status, namespace_in_cell,
+};
 
 use crate::wait_until;
 
@@ -81,8 +83,8 @@ pub struct Response {
 /// One node's view of a cell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// The node's role, such as "leader".
-    pub role: String,
+    /// The node's role.
+    pub role: ReplicaRole,
     /// The node's I/O backend: `uring` or `epoll`.
     pub io_backend: String,
     /// Current term.
@@ -277,7 +279,7 @@ impl Connection {
             panic!("unexpected reply to Status: {response:?}")
         };
         Ok(NodeStatus {
-            role: status.role.to_owned(),
+            role: status.role,
             io_backend: status.io_backend.to_owned(),
             term: status.term.0,
             leader: status.leader.0,

@@ -9,7 +9,7 @@ use lockstep_client::admin::{MemberInfo, StatusInfo};
 use lockstep_client::internal::format_left;
 use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::stream::describe_lost_probe;
-use lockstep_wire::{CellId, LOG_CONFLICT_ADVICE, NodeId, Quarantine};
+use lockstep_wire::{CellId, LOG_CONFLICT_ADVICE, NodeId, Quarantine, ReplicaRole};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
@@ -272,7 +272,8 @@ fn check_conflicts(cells: &[(CellId, StatusReplies)]) -> Vec<Finding> {
 }
 
 fn quarantined(members: &StatusReplies, reason: Quarantine) -> BTreeSet<NodeId> {
-    let affected = members.values().flatten().filter(|status| status.role == reason.role_name());
+    let affected =
+        members.values().flatten().filter(|status| status.role == ReplicaRole::Quarantined(reason));
     affected.map(|status| status.node).collect()
 }
 
@@ -400,7 +401,7 @@ impl CellFindings {
             self.degraded("disk slow", Some(node), text);
         }
         // Use the membership of the most up-to-date node.
-        let replies = members.values().flatten().filter(|status| status.role != "joining");
+        let replies = members.values().flatten().filter(|status| status.role != ReplicaRole::Joining);
         let newest =
             replies.max_by_key(|status| (status::has_seen_bootstrap(status), status.term, status.committed));
         for member in newest.iter().flat_map(|status| &status.members) {
@@ -500,7 +501,7 @@ impl CellFindings {
         let MemberInfo { node, is_reachable, is_stalled, .. } = member;
         let subject = Some(*node);
         let reply = reply_from(members, *node);
-        if reply.is_some_and(|reply| reply.role == Quarantine::LostEntries.role_name()) {
+        if reply.is_some_and(|reply| reply.role == ReplicaRole::Quarantined(Quarantine::LostEntries)) {
             // Reported by `check_lost_entries`.
             return;
         }
@@ -517,7 +518,7 @@ impl CellFindings {
             return self.degraded(PARTLY_RESTORED, subject, mixed.describe());
         }
         let Some(reply) = reply else { return self.check_silent_member(member, members) };
-        if reply.role == "bootstrapping" {
+        if reply.role == ReplicaRole::Bootstrapping {
             let text = format!(
                 "node {node} has no state for this cell; its data directory may have been reformatted, \
                  check its logs"
@@ -700,7 +701,7 @@ impl CellFindings {
             listed.any(|member| member.node == node && member.address == *address)
         };
         for (address, status) in
-            joining.filter(|(address, it)| it.role == "joining" && !is_listed(address, it.node))
+            joining.filter(|(address, it)| it.role == ReplicaRole::Joining && !is_listed(address, it.node))
         {
             let text = format!(
                 "node {} is waiting to join; run `lockstep members add {address}` or stop it",

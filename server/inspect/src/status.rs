@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_client::Error;
 use lockstep_client::admin::{StatusInfo, cluster_at, status_of};
-use lockstep_wire::{CellId, Name, NodeId, Status};
+use lockstep_wire::{CellId, Name, NodeId, ReplicaRole, Status};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -276,21 +276,21 @@ pub fn leader(members: &StatusReplies) -> Option<&StatusInfo> {
 fn leader_at(members: &StatusReplies) -> Option<(&str, &StatusInfo)> {
     let replies =
         members.iter().filter_map(|(address, reply)| Some((address.as_str(), reply.as_ref().ok()?)));
-    let leaders = replies.filter(|(_, status)| status.role == "leader");
+    let leaders = replies.filter(|(_, status)| status.role == ReplicaRole::Leader);
     leaders.max_by_key(|(_, status)| (status.lineage.epoch, status.term))
 }
 
 /// Returns whether only nodes waiting to join have replied.
 pub(crate) fn is_joining(members: &StatusReplies) -> bool {
     let mut replies = members.values().flatten().peekable();
-    replies.peek().is_some() && replies.all(|status| status.role == "joining")
+    replies.peek().is_some() && replies.all(|status| status.role == ReplicaRole::Joining)
 }
 
 /// A joining node learns the membership only from a bootstrapped cell.
 pub(crate) fn has_seen_bootstrap(status: &StatusInfo) -> bool {
-    match status.role.as_str() {
-        "bootstrapping" => false,
-        "joining" => !status.members.is_empty(),
+    match status.role {
+        ReplicaRole::Bootstrapping => false,
+        ReplicaRole::Joining => !status.members.is_empty(),
         _ => true,
     }
 }
@@ -299,7 +299,8 @@ pub(crate) fn has_seen_bootstrap(status: &StatusInfo) -> bool {
 /// node has not seen one either, so a single bootstrapped member overrides the rest.
 pub(crate) fn is_none_bootstrapped(members: &StatusReplies) -> bool {
     let mut replies = members.values().flatten();
-    replies.clone().any(|status| status.role == "bootstrapping") && !replies.any(has_seen_bootstrap)
+    replies.clone().any(|status| status.role == ReplicaRole::Bootstrapping)
+        && !replies.any(has_seen_bootstrap)
 }
 
 pub(crate) fn leaderless_reason(members: &StatusReplies) -> String {

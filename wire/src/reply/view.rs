@@ -12,12 +12,10 @@ use crate::policy::PolicyId;
 use crate::request::Mode;
 use crate::rows::Rows;
 use crate::{
-    FeatureLevel, FencingToken, Incarnation, Levels, Lineage, LogIndex, NodeId, RequestId, Revision,
-    SessionId, ShardView, Term,
+    FeatureLevel, FencingToken, Incarnation, Levels, Lineage, LogIndex, NodeId, ReplicaRole, RequestId,
+    Revision, SessionId, ShardView, Term,
 };
 
-/// Maximum length of a role name.
-const ROLE_BYTES_MAX: usize = 16;
 /// Maximum length of an I/O backend name.
 const BACKEND_BYTES_MAX: usize = 16;
 const VERSION_BYTES_MAX: usize = 128;
@@ -159,9 +157,8 @@ structs! {
     pub struct StatusView<'a> {
         /// The replying node.
         pub node: NodeId,
-        /// One of `leader`, `follower`, `learner`, `pre-candidate`, `candidate`, `bootstrapping`, `joining`,
-        /// `removed`, `lost-entries` or `log-conflict`.
-        pub role: &'a str as Max<ROLE_BYTES_MAX>,
+        /// Its role in the cell.
+        pub role: ReplicaRole,
         /// The node's I/O backend: `uring` or `epoll`.
         pub io_backend: &'a str as Max<BACKEND_BYTES_MAX>,
         /// The node's software version, such as `0.1.0`, or `0.1.0+1a2b3c4d` if the build names its commit.

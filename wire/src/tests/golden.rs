@@ -262,7 +262,7 @@ const POLICY: PolicyReply<'static> =
 
 const STATUS_VIEW: StatusView<'static> = StatusView {
     node: NodeId(1),
-    role: "leader",
+    role: ReplicaRole::Leader,
     io_backend: "epoll",
     version: "0.1.0",
     shard: crate::ShardView { number: 1, cells: crate::CellSet(0b1010), cpu: Some(5) },

@@ -6,8 +6,8 @@ use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::policy::{Policy, PolicyId};
 use lockstep_wire::reply;
 use lockstep_wire::{
-    BackupChunk, CellSet, ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex, NodeId, ShardView,
-    SnapshotId, Term,
+    BackupChunk, CellSet, ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex, NodeId,
+    ReplicaRole, ShardView, SnapshotId, Term,
 };
 
 /// A member in [`StatusInfo`], as seen by the responding node.
@@ -37,8 +37,8 @@ pub struct MemberInfo {
 pub struct StatusInfo {
     /// The responding node.
     pub node: NodeId,
-    /// Its role, such as `leader`, `follower`, `learner`, `candidate`, `joining` or `removed`.
-    pub role: String,
+    /// Its role in the cell.
+    pub role: ReplicaRole,
     /// The node's I/O backend: `uring` or `epoll`.
     pub io_backend: String,
     /// The node's software version.
@@ -226,7 +226,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
         });
         StatusInfo {
             node: view.node,
-            role: view.role.to_owned(),
+            role: view.role,
             io_backend: view.io_backend.to_owned(),
             version: view.version.to_owned(),
             shard: view.shard,

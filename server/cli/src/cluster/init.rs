@@ -12,7 +12,7 @@ use lockstep_core::provision::{InitStep, MemberState, init_step};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status;
 use lockstep_wire::provision::Assignment;
-use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId, Rows, Status};
+use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId, ReplicaRole, Rows, Status};
 use tokio::task::JoinSet;
 
 use crate::connection::ClusterArgs;
@@ -234,9 +234,9 @@ async fn observe_formatted(cluster: &Cluster, address: &str) -> Result<Observed,
         result => result?,
     };
     let status = status_of(address, info.cluster, CellId(0), ATTEMPT_TIMEOUT, credentials).await?;
-    let state = match status.role.as_str() {
-        "bootstrapping" if status.lineage.epoch > Epoch(0) => MemberState::Restored,
-        "bootstrapping" => MemberState::Formatted(info.cluster),
+    let state = match status.role {
+        ReplicaRole::Bootstrapping if status.lineage.epoch > Epoch(0) => MemberState::Restored,
+        ReplicaRole::Bootstrapping => MemberState::Formatted(info.cluster),
         _ => MemberState::Bootstrapped(info.cluster),
     };
     let members = info.members.into_iter().map(|member| member.client_address).collect();

@@ -120,7 +120,7 @@ impl Cell {
         let grace_exceptions: Vec<GraceRow<'_>> = self.grace_exceptions().filter(is_visible).collect();
         let reply = Reply::Status(StatusView {
             node: self.config.node,
-            role: self.raft.role_name(),
+            role: self.raft.replica_role(),
             io_backend: self.config.io_backend,
             version: &version,
             shard: self.config.shard,

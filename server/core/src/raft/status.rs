@@ -1,6 +1,6 @@
 //! Read-only queries of a node's role and progress.
 
-use lockstep_wire::{LogIndex, NodeId, RoundId, Term};
+use lockstep_wire::{LogIndex, NodeId, ReplicaRole, RoundId, Term};
 
 use super::{Raft, Role};
 use crate::{Span, Time};
@@ -58,23 +58,23 @@ impl Raft {
         self.log.last_index()
     }
 
-    /// The role, for display.
-    pub fn role_name(&self) -> &'static str {
+    /// The role that this node reports in its status.
+    pub fn replica_role(&self) -> ReplicaRole {
         if let Some(reason) = self.quarantine.filter(|_| !self.is_removed) {
-            return reason.role_name();
+            return ReplicaRole::Quarantined(reason);
         }
         match self.role {
-            Role::Follower if self.is_removed => "removed",
+            Role::Follower if self.is_removed => ReplicaRole::Removed,
             Role::Follower if self.is_bootstrapped() && self.membership().get(self.config.node).is_none() => {
-                "joining"
+                ReplicaRole::Joining
             }
-            Role::Follower if !self.is_bootstrapped() && self.config.is_joining => "joining",
-            Role::Follower if !self.is_bootstrapped() => "bootstrapping",
-            Role::Follower if !self.is_voter(self.config.node) => "learner",
-            Role::Follower => "follower",
-            Role::PreCandidate => "pre-candidate",
-            Role::Candidate { .. } => "candidate",
-            Role::Leader(_) => "leader",
+            Role::Follower if !self.is_bootstrapped() && self.config.is_joining => ReplicaRole::Joining,
+            Role::Follower if !self.is_bootstrapped() => ReplicaRole::Bootstrapping,
+            Role::Follower if !self.is_voter(self.config.node) => ReplicaRole::Learner,
+            Role::Follower => ReplicaRole::Follower,
+            Role::PreCandidate => ReplicaRole::PreCandidate,
+            Role::Candidate { .. } => ReplicaRole::Candidate,
+            Role::Leader(_) => ReplicaRole::Leader,
         }
     }
 

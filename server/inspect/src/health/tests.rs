@@ -1,6 +1,6 @@
 //! Tests for health evaluation and output.
 
-use lockstep_wire::LogIndex;
+use lockstep_wire::{LogIndex, ReplicaRole};
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn member(node: u16) -> MemberInfo {
     }
 }
 
-fn status(node: u16, role: &str) -> StatusInfo {
+fn status(node: u16, role: ReplicaRole) -> StatusInfo {
     StatusInfo {
         committed: LogIndex(9_000),
         applied: LogIndex(9_000),
@@ -34,7 +34,7 @@ fn no_response() -> Result<StatusInfo, Error> {
 
 /// Three healthy members, with node 1 as leader.
 fn healthy() -> StatusReplies {
-    let role = |node| if node == 1 { "leader" } else { "follower" };
+    let role = |node| if node == 1 { ReplicaRole::Leader } else { ReplicaRole::Follower };
     (1..=3).map(|node| (format!("n{node}:1"), Ok(status(node, role(node))))).collect()
 }
 
@@ -87,7 +87,7 @@ fn four_of_five_voters_is_not_at_risk() {
         leader.members.extend([member(4), member(5)]);
         leader.members[2].is_reachable = false;
     });
-    members.extend([4, 5].map(|node| (format!("n{node}:1"), Ok(status(node, "follower")))));
+    members.extend([4, 5].map(|node| (format!("n{node}:1"), Ok(status(node, ReplicaRole::Follower)))));
     members.insert("n3:1".to_owned(), no_response());
     let text = report(members, 1);
     assert!(text.contains("node 3 is not responding") && !text.contains("one more failure"), "{text}");
@@ -100,7 +100,7 @@ fn learners_do_not_count_toward_quorum() {
         leader.members.push(MemberInfo { is_voter: false, ..member(4) });
     });
     members.insert("n3:1".to_owned(), no_response());
-    members.insert("n4:1".to_owned(), Ok(status(4, "learner")));
+    members.insert("n4:1".to_owned(), Ok(status(4, ReplicaRole::Learner)));
     assert!(report(members, 1).contains("2 of 3 voters are healthy"));
     let members = healthy_except(1, |leader| {
         leader.members.push(MemberInfo { is_voter: false, is_reachable: false, ..member(4) });
@@ -113,9 +113,9 @@ fn learners_do_not_count_toward_quorum() {
 fn one_and_two_node_cells_are_healthy() {
     for nodes in 1..=2 {
         let alone = |role| StatusInfo { members: (1..=nodes).map(member).collect(), ..status(1, role) };
-        let mut members = StatusReplies::from([("n1:1".to_owned(), Ok(alone("leader")))]);
+        let mut members = StatusReplies::from([("n1:1".to_owned(), Ok(alone(ReplicaRole::Leader)))]);
         if nodes == 2 {
-            members.insert("n2:1".to_owned(), Ok(status(2, "follower")));
+            members.insert("n2:1".to_owned(), Ok(status(2, ReplicaRole::Follower)));
         }
         assert_eq!(report(members, 0), "healthy: 1 cell available");
     }
@@ -160,7 +160,10 @@ fn one_full_disk_is_degraded_and_a_majority_unavailable() {
     let text = report(members.clone(), 1);
     assert!(text.contains("node 2 is out of disk space"), "{text}");
     assert!(text.contains("2 of 3 voters are healthy"), "{text}");
-    members.insert("n3:1".to_owned(), Ok(StatusInfo { is_low_on_space: true, ..status(3, "follower") }));
+    members.insert(
+        "n3:1".to_owned(),
+        Ok(StatusInfo { is_low_on_space: true, ..status(3, ReplicaRole::Follower) }),
+    );
     let text = report(members, 2);
     assert!(text.contains("only 1 of 3 voters are reachable and can extend their WAL"), "{text}");
 }
@@ -202,7 +205,7 @@ fn grace_period_of_one_namespace_degrades_its_cell_without_naming_it() {
 #[test]
 fn leaderless_cell_lists_unreachable_members() {
     let members = StatusReplies::from([
-        ("n1:1".to_owned(), Ok(status(1, "pre-candidate"))),
+        ("n1:1".to_owned(), Ok(status(1, ReplicaRole::PreCandidate))),
         ("n2:1".to_owned(), no_response()),
         ("n3:1".to_owned(), no_response()),
     ]);
@@ -218,7 +221,7 @@ fn leaderless_cell_lists_unreachable_members() {
 
 #[test]
 fn not_bootstrapped_is_distinct_from_leaderless() {
-    let not_bootstrapped = |node| (format!("n{node}:1"), Ok(status(node, "bootstrapping")));
+    let not_bootstrapped = |node| (format!("n{node}:1"), Ok(status(node, ReplicaRole::Bootstrapping)));
     let text = report((1..=3).map(not_bootstrapped).collect(), 2);
     assert!(
         text.starts_with("unavailable: 1 of 1 cell; not bootstrapped\ncell 0: not bootstrapped:"),
@@ -231,7 +234,8 @@ fn not_bootstrapped_is_distinct_from_leaderless() {
 
 #[test]
 fn joining_node_suggests_members_add() {
-    let joining = ("n4:1".to_owned(), Ok(StatusInfo { members: Vec::new(), ..status(4, "joining") }));
+    let joining =
+        ("n4:1".to_owned(), Ok(StatusInfo { members: Vec::new(), ..status(4, ReplicaRole::Joining) }));
     let mut members = healthy();
     members.extend([joining.clone()]);
     let text = report(members, 1);
@@ -304,8 +308,8 @@ fn rejected_connection_is_reported_with_its_cause() {
 
 #[test]
 fn slow_disk_degrades_a_cell_that_has_a_leader() {
-    let slow = StatusInfo { wal_latency_us: 301_000, is_disk_slow: true, ..status(3, "follower") };
-    let replies = [status(1, "leader"), status(2, "follower"), slow];
+    let slow = StatusInfo { wal_latency_us: 301_000, is_disk_slow: true, ..status(3, ReplicaRole::Follower) };
+    let replies = [status(1, ReplicaRole::Leader), status(2, ReplicaRole::Follower), slow];
     let members = replies.into_iter().map(|it| (format!("n{}:1", it.node), Ok(it))).collect();
     let expected =
         "degraded: 1 cell available; disk slow\ncell 0: node 3 takes 301 ms per WAL write; check its disk";
@@ -315,7 +319,8 @@ fn slow_disk_degrades_a_cell_that_has_a_leader() {
 #[test]
 fn slow_disks_are_named_when_they_prevent_an_election() {
     let leaderless = |write_ms: [u32; 3]| -> StatusReplies {
-        let reply = |node, wal_write_ms| Ok(StatusInfo { wal_write_ms, ..status(node, "candidate") });
+        let reply =
+            |node, wal_write_ms| Ok(StatusInfo { wal_write_ms, ..status(node, ReplicaRole::Candidate) });
         (1..).zip(write_ms).map(|(node, ms)| (format!("n{node}:1"), reply(node, ms))).collect()
     };
     let expected = "unavailable: 1 of 1 cell; no leader, disk slow\n\
@@ -353,7 +358,7 @@ fn restore_is_advised_only_if_most_of_a_silent_group_is_empty() {
 fn groups_are_compared_with_each_other() {
     let alone = |node: u16, address: &str, access_checksum| {
         let members = vec![MemberInfo { address: address.to_owned(), ..member(node) }];
-        let reply = StatusInfo { members, access_checksum, ..status(node, "leader") };
+        let reply = StatusInfo { members, access_checksum, ..status(node, ReplicaRole::Leader) };
         let other = StatusReplies::from([(address.to_owned(), Ok(reply))]);
         evaluate(&[(CellId(0), healthy()), (CellId(1), other)]).describe()
     };

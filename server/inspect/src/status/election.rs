@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use lockstep_client::admin::StatusInfo;
-use lockstep_wire::{NodeId, Quarantine};
+use lockstep_wire::{NodeId, ReplicaRole};
 
 use super::{StatusReplies, has_seen_bootstrap};
 
@@ -18,7 +18,7 @@ pub(crate) fn is_disk_slow(status: &StatusInfo) -> bool {
 }
 
 fn is_quarantined(status: &StatusInfo) -> bool {
-    [Quarantine::LostEntries, Quarantine::LogConflict].iter().any(|reason| status.role == reason.role_name())
+    matches!(status.role, ReplicaRole::Quarantined(_))
 }
 
 /// Returns `None` unless a majority of the voters responded.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockstep_client::Error;
 use lockstep_client::admin::StatusInfo;
 use lockstep_client::internal::{format_label, format_left};
-use lockstep_wire::{CellId, LogIndex, NodeId, ShardView};
+use lockstep_wire::{CellId, LogIndex, NodeId, ReplicaRole, ShardView};
 use serde_json::{Value, json};
 
 use super::restore::MixedRestore;
@@ -53,7 +53,7 @@ pub fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String
         !is_brief || leader(members).is_none() || !is_healthy && (reply.is_ok() || is_member(address))
     };
     let shown: Vec<_> = members.iter().filter(is_shown).collect();
-    let has_no_state = |status: &StatusInfo| status.role == "bootstrapping" && is_bootstrapped;
+    let has_no_state = |status: &StatusInfo| status.role == ReplicaRole::Bootstrapping && is_bootstrapped;
     let mixed = MixedRestore::find(members);
     // A message spans all columns after the address, so those columns are aligned separately.
     let replies = shown.iter().filter_map(|(_, reply)| reply.as_ref().ok());
@@ -86,7 +86,7 @@ const ROLE_WIDTH: u16 = 9;
 fn member_columns(status: &StatusInfo, members: &StatusReplies) -> [String; 6] {
     [
         format!("node {}", status.node),
-        status.role.clone(),
+        status.role.to_string(),
         format!("term {}", status.term),
         format!("applied {}", status.applied),
         format!("durable {}", status.durable),
@@ -113,7 +113,8 @@ fn is_replication_stalled(node: NodeId, members: &StatusReplies) -> bool {
 
 /// Returns whether a member is a leader or follower and is not lagging.
 fn is_caught_up(status: &StatusInfo, committed: LogIndex) -> bool {
-    ["leader", "follower"].contains(&status.role.as_str()) && status.applied.0 + LAG_MAX >= committed.0
+    matches!(status.role, ReplicaRole::Leader | ReplicaRole::Follower)
+        && status.applied.0 + LAG_MAX >= committed.0
 }
 
 /// Names the I/O backend of the responding nodes, per node if they differ.
@@ -188,7 +189,7 @@ pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
             Ok(status) => json!({
                 "address": address,
                 "node": status.node.0,
-                "role": status.role,
+                "role": status.role.name(),
                 "version": status.version,
                 "io_backend": status.io_backend,
                 "shard": shard_json(&status.shard),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_client::admin::StatusInfo;
-use lockstep_wire::{Epoch, LogIndex, MIXED_RESTORE_ADVICE, NodeId, Term};
+use lockstep_wire::{Epoch, LogIndex, MIXED_RESTORE_ADVICE, NodeId, ReplicaRole, Term};
 
 use super::{StatusReplies, is_none_bootstrapped};
 use crate::text::format_nodes;
@@ -25,7 +25,8 @@ impl MixedRestore {
         let replies = members.iter().filter_map(|(address, reply)| Some((address, reply.as_ref().ok()?)));
         let old = replies.clone().filter(|(_, status)| status.lineage.is_bootstrapped());
         let old_epoch = old.clone().map(|(_, status)| status.lineage.epoch).max()?;
-        let restored = replies.filter(|(_, it)| it.role == "bootstrapping" && it.lineage.epoch > old_epoch);
+        let restored =
+            replies.filter(|(_, it)| it.role == ReplicaRole::Bootstrapping && it.lineage.epoch > old_epoch);
         Some(MixedRestore {
             epoch: restored.clone().map(|(_, status)| status.lineage.epoch).max()?,
             restored: restored.clone().map(|(_, status)| status.node).collect(),
@@ -70,7 +71,7 @@ impl InitialState {
 /// Names the members that cannot bootstrap because their initial states differ, if there are any.
 pub(crate) fn describe_initial_states(members: &StatusReplies) -> Option<String> {
     let mut groups: BTreeMap<InitialState, BTreeSet<NodeId>> = BTreeMap::new();
-    for status in members.values().flatten().filter(|status| status.role == "bootstrapping") {
+    for status in members.values().flatten().filter(|status| status.role == ReplicaRole::Bootstrapping) {
         groups.entry(InitialState::of(status)).or_default().insert(status.node);
     }
     if groups.len() < 2 || !is_none_bootstrapped(members) {

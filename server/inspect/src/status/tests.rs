@@ -1,15 +1,15 @@
 //! Tests of the status output and of leader discovery.
 
 use lockstep_client::admin::MemberInfo;
-use lockstep_wire::{LogIndex, Term};
+use lockstep_wire::{LogIndex, ReplicaRole, Term};
 
 use super::report::{as_json, describe};
 use super::*;
 
-pub(crate) fn status(node: u16, role: &str) -> StatusInfo {
+pub(crate) fn status(node: u16, role: ReplicaRole) -> StatusInfo {
     StatusInfo {
         node: NodeId(node),
-        role: role.to_owned(),
+        role,
         io_backend: "uring".to_owned(),
         shard: lockstep_wire::Placement::new(1, 1).shard(0),
         tls_warning: String::new(),
@@ -43,7 +43,7 @@ pub(crate) fn status(node: u16, role: &str) -> StatusInfo {
         access_checksum: 0,
         fullness: Default::default(),
         members: match role {
-            "leader" => ["a:1", "b:1", "bb:1", "c:1", "d:1"].map(member).to_vec(),
+            ReplicaRole::Leader => ["a:1", "b:1", "bb:1", "c:1", "d:1"].map(member).to_vec(),
             _ => Vec::new(),
         },
     }
@@ -70,8 +70,8 @@ fn member(address: &str) -> MemberInfo {
 fn full_output_lists_every_member() {
     let no_response = Error::Unavailable { operation: String::new(), last_error: "c:1: refused".to_owned() };
     let members = StatusReplies::from([
-        ("a:1".to_owned(), Ok(status(1, "leader"))),
-        ("bb:1".to_owned(), Ok(status(2, "follower"))),
+        ("a:1".to_owned(), Ok(status(1, ReplicaRole::Leader))),
+        ("bb:1".to_owned(), Ok(status(2, ReplicaRole::Follower))),
         ("c:1".to_owned(), Err(no_response.clone())),
         ("old:1".to_owned(), Err(no_response)),
     ]);
@@ -89,17 +89,20 @@ fn full_output_lists_every_member() {
 #[test]
 fn brief_output_lists_only_unhealthy_members() {
     let members = StatusReplies::from([
-        ("a:1".to_owned(), Ok(status(1, "leader"))),
-        ("b:1".to_owned(), Ok(status(3, "follower"))),
-        ("c:1".to_owned(), Ok(StatusInfo { committed: LogIndex(90_000), ..status(4, "follower") })),
+        ("a:1".to_owned(), Ok(status(1, ReplicaRole::Leader))),
+        ("b:1".to_owned(), Ok(status(3, ReplicaRole::Follower))),
+        (
+            "c:1".to_owned(),
+            Ok(StatusInfo { committed: LogIndex(90_000), ..status(4, ReplicaRole::Follower) }),
+        ),
     ]);
     let head = "cell 1: leader node 1, term 4; 3 sessions, 2 locks, commit index 90\n";
     assert_eq!(describe(CellId(1), &members, true), head);
-    let ahead = StatusInfo { committed: LogIndex(9_000), ..status(1, "leader") };
+    let ahead = StatusInfo { committed: LogIndex(9_000), ..status(1, ReplicaRole::Leader) };
     let unhealthy = StatusReplies::from([
         ("a:1".to_owned(), Ok(ahead)),
-        ("b:1".to_owned(), Ok(status(2, "follower"))),
-        ("c:1".to_owned(), Ok(status(3, "follower"))),
+        ("b:1".to_owned(), Ok(status(2, ReplicaRole::Follower))),
+        ("c:1".to_owned(), Ok(status(3, ReplicaRole::Follower))),
         (
             "d:1".to_owned(),
             Err(Error::Unavailable { operation: String::new(), last_error: "refused".to_owned() }),
@@ -119,11 +122,11 @@ fn brief_output_lists_only_unhealthy_members() {
 #[test]
 fn brief_output_shows_stalls() {
     let stalled = vec![MemberInfo { is_stalled: true, ..unreachable_member(3) }];
-    let leader = StatusInfo { is_commit_stalled: true, members: stalled, ..status(1, "leader") };
+    let leader = StatusInfo { is_commit_stalled: true, members: stalled, ..status(1, ReplicaRole::Leader) };
     let members = StatusReplies::from([
         ("a:1".to_owned(), Ok(leader)),
-        ("b:1".to_owned(), Ok(status(3, "follower"))),
-        ("c:1".to_owned(), Ok(StatusInfo { is_disk_stalled: true, ..status(4, "follower") })),
+        ("b:1".to_owned(), Ok(status(3, ReplicaRole::Follower))),
+        ("c:1".to_owned(), Ok(StatusInfo { is_disk_stalled: true, ..status(4, ReplicaRole::Follower) })),
     ]);
     let text = describe(CellId(0), &members, true);
     for expected in [COMMITS_STALLED, "replication stalled", "disk stalled"] {
@@ -134,7 +137,8 @@ fn brief_output_shows_stalls() {
 
 #[test]
 fn restored_cell_shows_grace_period() {
-    let leader = StatusInfo { in_grace_period: true, grace_left_ms: 41_200, ..status(1, "leader") };
+    let leader =
+        StatusInfo { in_grace_period: true, grace_left_ms: 41_200, ..status(1, ReplicaRole::Leader) };
     let members = StatusReplies::from([("a:1".to_owned(), Ok(leader))]);
     let text = describe(CellId(0), &members, false);
     let expected = "cell 0: leader node 1, term 4; 3 sessions, 2 locks, commit index 90
@@ -147,15 +151,15 @@ fn restored_cell_shows_grace_period() {
 
 #[test]
 fn joining_node_suggests_members_add() {
-    let alone = StatusReplies::from([("a:1".to_owned(), Ok(status(4, "joining")))]);
+    let alone = StatusReplies::from([("a:1".to_owned(), Ok(status(4, ReplicaRole::Joining)))]);
     let text = describe(CellId(0), &alone, false);
     let expected = "cell 0: waiting to join; run `lockstep members add HOST:PORT` against the cluster\
          \n  a:1  node 4  joining    \
          term 4  applied 90  durable 91\n";
     assert_eq!(text, expected);
     let with_others = StatusReplies::from([
-        ("a:1".to_owned(), Ok(status(4, "joining"))),
-        ("b:1".to_owned(), Ok(status(2, "follower"))),
+        ("a:1".to_owned(), Ok(status(4, ReplicaRole::Joining))),
+        ("b:1".to_owned(), Ok(status(2, ReplicaRole::Follower))),
     ]);
     assert!(describe(CellId(0), &with_others, false).starts_with("cell 0: no leader;"));
 }
@@ -164,26 +168,29 @@ fn joining_node_suggests_members_add() {
 fn leader_is_confirmed_by_majority_without_higher_term() {
     let member = |node, is_reachable| MemberInfo { is_reachable, ..unreachable_member(node) };
     let members = (1..=3).map(|node| member(node, true)).collect();
-    let leader = StatusInfo { members, ..status(1, "leader") };
+    let leader = StatusInfo { members, ..status(1, ReplicaRole::Leader) };
     let mut members = StatusReplies::from([("a:1".to_owned(), Ok(leader.clone()))]);
     assert!(!is_leader_confirmed(&members), "the leader may be stale");
     members.insert("localhost:1".to_owned(), Ok(leader));
     assert!(!is_leader_confirmed(&members), "same node at another address");
-    members.insert("b:1".to_owned(), Ok(status(2, "follower")));
+    members.insert("b:1".to_owned(), Ok(status(2, ReplicaRole::Follower)));
     assert!(is_leader_confirmed(&members));
-    members.insert("c:1".to_owned(), Ok(StatusInfo { term: Term(5), ..status(3, "candidate") }));
+    members.insert("c:1".to_owned(), Ok(StatusInfo { term: Term(5), ..status(3, ReplicaRole::Candidate) }));
     assert!(!is_leader_confirmed(&members));
-    assert!(!is_leader_confirmed(&StatusReplies::from([("b:1".to_owned(), Ok(status(2, "follower")))])));
+    assert!(!is_leader_confirmed(&StatusReplies::from([(
+        "b:1".to_owned(),
+        Ok(status(2, ReplicaRole::Follower))
+    )])));
     // A voter and a learner are down.
     let members = (1..=4).map(|node| member(node, node <= 2)).collect();
-    let leader = StatusInfo { members, ..status(1, "leader") };
+    let leader = StatusInfo { members, ..status(1, ReplicaRole::Leader) };
     let mut members = StatusReplies::from([("a:1".to_owned(), Ok(leader))]);
     assert!(!is_leader_confirmed(&members));
-    members.insert("b:1".to_owned(), Ok(status(2, "follower")));
+    members.insert("b:1".to_owned(), Ok(status(2, ReplicaRole::Follower)));
     assert!(is_leader_confirmed(&members));
     // The leader has resumed from a pause.
     let members = (1..=4).map(|node| member(node, node <= 1)).collect();
-    let leader = StatusInfo { members, ..status(1, "leader") };
+    let leader = StatusInfo { members, ..status(1, ReplicaRole::Leader) };
     assert!(!is_leader_confirmed(&StatusReplies::from([("a:1".to_owned(), Ok(leader))])));
 }
 
@@ -193,7 +200,7 @@ fn no_leader_error_lists_each_reply() {
         Err(Error::Unavailable { operation: "querying".to_owned(), last_error: reason.to_owned() })
     };
     let members = StatusReplies::from([
-        ("a:1".to_owned(), Ok(status(1, "candidate"))),
+        ("a:1".to_owned(), Ok(status(1, ReplicaRole::Candidate))),
         ("b:1".to_owned(), refused("b:1: refused")),
         ("c:1".to_owned(), refused("does not lead")),
     ]);
@@ -203,8 +210,11 @@ fn no_leader_error_lists_each_reply() {
 
 #[test]
 fn unreachable_leader_is_reported_with_its_cause() {
-    let follower =
-        StatusInfo { leader: NodeId(2), leader_address: "b:1".to_owned(), ..status(1, "follower") };
+    let follower = StatusInfo {
+        leader: NodeId(2),
+        leader_address: "b:1".to_owned(),
+        ..status(1, ReplicaRole::Follower)
+    };
     let error = Error::Unavailable { operation: String::new(), last_error: "b:1: unknown host".to_owned() };
     let members = StatusReplies::from([("a:1".to_owned(), Ok(follower)), ("b:1".to_owned(), Err(error))]);
     for text in
@@ -218,23 +228,27 @@ fn unreachable_leader_is_reported_with_its_cause() {
 fn outage_reason_counts_responding_members() {
     let voter = |node| MemberInfo { is_voter: true, ..unreachable_member(node) };
     let members = (1..=3).map(voter).collect();
-    let candidate = || Ok(StatusInfo { members, ..status(1, "candidate") });
+    let candidate = || Ok(StatusInfo { members, ..status(1, ReplicaRole::Candidate) });
     let mut members = StatusReplies::from([("a:1".to_owned(), candidate())]);
     let expected = "no leader: only 1 of 3 members responded";
     assert_eq!(outage_reason(&members).as_deref(), Some(expected));
-    members.insert("b:1".to_owned(), Ok(status(2, "follower")));
+    members.insert("b:1".to_owned(), Ok(status(2, ReplicaRole::Follower)));
     assert_eq!(outage_reason(&members).as_deref(), Some("no leader elected yet"));
-    members.insert("b:1".to_owned(), Ok(StatusInfo { is_disk_stalled: true, ..status(2, "follower") }));
+    members.insert(
+        "b:1".to_owned(),
+        Ok(StatusInfo { is_disk_stalled: true, ..status(2, ReplicaRole::Follower) }),
+    );
     assert_eq!(outage_reason(&members).as_deref(), Some("no leader elected yet; disk stalled on node 2"));
-    members.insert("c:1".to_owned(), Ok(status(3, "leader")));
+    members.insert("c:1".to_owned(), Ok(status(3, ReplicaRole::Leader)));
     assert_eq!(outage_reason(&members), None);
 }
 
 #[test]
 fn leaderless_cell_shows_reason() {
-    let members = StatusReplies::from([("a:1".to_owned(), Ok(status(1, "candidate")))]);
+    let members = StatusReplies::from([("a:1".to_owned(), Ok(status(1, ReplicaRole::Candidate)))]);
     assert!(describe(CellId(2), &members, false).starts_with("cell 2: no leader;"));
-    let not_bootstrapped = StatusReplies::from([("a:1".to_owned(), Ok(status(1, "bootstrapping")))]);
+    let not_bootstrapped =
+        StatusReplies::from([("a:1".to_owned(), Ok(status(1, ReplicaRole::Bootstrapping)))]);
     assert!(describe(CellId(2), &not_bootstrapped, false).starts_with("cell 2: not bootstrapped:"));
 }
 
@@ -242,7 +256,7 @@ fn leaderless_cell_shows_reason() {
 fn not_bootstrapped_requires_all_replies() {
     let no_response = || Err(Error::Unavailable { operation: String::new(), last_error: String::new() });
     let members = StatusReplies::from([
-        ("a:1".to_owned(), Ok(status(1, "bootstrapping"))),
+        ("a:1".to_owned(), Ok(status(1, ReplicaRole::Bootstrapping))),
         ("b:1".to_owned(), no_response()),
         ("c:1".to_owned(), no_response()),
     ]);
@@ -253,15 +267,15 @@ fn not_bootstrapped_requires_all_replies() {
 #[test]
 fn joining_node_does_not_imply_bootstrap() {
     let members = StatusReplies::from([
-        ("a:1".to_owned(), Ok(status(1, "bootstrapping"))),
-        ("b:1".to_owned(), Ok(status(2, "joining"))),
+        ("a:1".to_owned(), Ok(status(1, ReplicaRole::Bootstrapping))),
+        ("b:1".to_owned(), Ok(status(2, ReplicaRole::Joining))),
     ]);
     let text = describe(CellId(0), &members, false);
     assert!(text.starts_with("cell 0: not bootstrapped:"), "{text}");
     assert!(text.contains("a:1  node 1  bootstrapping "), "{text}");
-    let contacted = StatusInfo { members: vec![unreachable_member(3)], ..status(4, "joining") };
+    let contacted = StatusInfo { members: vec![unreachable_member(3)], ..status(4, ReplicaRole::Joining) };
     let members = StatusReplies::from([
-        ("a:1".to_owned(), Ok(status(1, "bootstrapping"))),
+        ("a:1".to_owned(), Ok(status(1, ReplicaRole::Bootstrapping))),
         ("b:1".to_owned(), Ok(contacted)),
     ]);
     let text = describe(CellId(0), &members, false);
@@ -271,8 +285,8 @@ fn joining_node_does_not_imply_bootstrap() {
 #[test]
 fn reformatted_member_does_not_hide_bootstrap() {
     let members = StatusReplies::from([
-        ("a:1".to_owned(), Ok(status(1, "candidate"))),
-        ("b:1".to_owned(), Ok(status(2, "bootstrapping"))),
+        ("a:1".to_owned(), Ok(status(1, ReplicaRole::Candidate))),
+        ("b:1".to_owned(), Ok(status(2, ReplicaRole::Bootstrapping))),
     ]);
     let text = describe(CellId(0), &members, false);
     assert!(text.starts_with("cell 0: no leader;"), "{text}");

@@ -22,7 +22,7 @@ use lockstep_inspect::{health, history};
 use lockstep_node::status::StatusHandle;
 use lockstep_wire::diagnosis::Overview;
 use lockstep_wire::transport::Transport;
-use lockstep_wire::{CellId, NodeId, Status, routing_name};
+use lockstep_wire::{CellId, NodeId, ReplicaRole, Status, routing_name};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -253,7 +253,7 @@ fn cell_json(cell: CellId, status: &StatusInfo, overview: &Overview<'_>) -> Valu
             "voter": member.is_voter,
             "reachable": member.is_reachable,
             "stalled": member.is_stalled,
-            "lag": (status.role == "leader").then(|| status.committed.0.saturating_sub(member.matched.0)),
+            "lag": (status.role == ReplicaRole::Leader).then(|| status.committed.0.saturating_sub(member.matched.0)),
         })
     });
     let late = overview.late.iter().map(|row| session_json(&SessionSummary::from_wire(cell, row)));

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, Incarnation, MemberChange, NodeId, Status};
+use lockstep_wire::{CellId, Incarnation, MemberChange, NodeId, ReplicaRole, Status};
 
 use crate::cli::{Cli, await_stderr};
 use crate::cluster::{Cluster, NodeSpec, SEGMENT_MIB, config, free_port, mark_joining};
@@ -63,7 +63,7 @@ fn stray_node_with_member_id_does_not_disturb_member() {
     }
     cluster.await_caught_up(healthy, CELL);
     let after = cluster.node_status(healthy, CELL).expect("no reply");
-    assert_eq!((after.role.as_str(), after.term), ("follower", before.term));
+    assert_eq!((after.role, after.term), (ReplicaRole::Follower, before.term));
     cluster.assert_converged(CELL);
 }
 

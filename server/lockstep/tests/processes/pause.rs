@@ -9,7 +9,7 @@ use lockstep_client::{Client, LossReason};
 use lockstep_local::latency::latency_limit;
 use lockstep_wire::reply::{EndReason, Reply};
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, FencingToken, Nonce, Rows, SessionId};
+use lockstep_wire::{CellId, FencingToken, Nonce, ReplicaRole, Rows, SessionId};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::Cluster;
@@ -77,7 +77,9 @@ fn paused_leader_is_replaced_and_acknowledges_nothing_on_resume() {
 
     // The old leader becomes a follower, and none of its buffered requests took effect.
     wait_until("the old leader follows", WAIT_TIMEOUT, || {
-        cluster.node_status(old, CELL).filter(|status| status.role == "follower" && status.leader != 0)
+        cluster
+            .node_status(old, CELL)
+            .filter(|status| status.role == ReplicaRole::Follower && status.leader != 0)
     });
     assert_eq!(holders(&mut to_new, NAME), [(successor.id, token)]);
     cluster.assert_converged(CELL);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_client::Client;
 use lockstep_local::latency::latency_limit;
-use lockstep_wire::{CellId, NodeId, namespace_in_cell};
+use lockstep_wire::{CellId, NodeId, ReplicaRole, namespace_in_cell};
 use serde_json::json;
 
 use crate::cli::{Cli, await_stderr};
@@ -168,7 +168,7 @@ fn timing_mismatch_is_tolerated_and_logged_on_both_ends() {
     // The leader must send heartbeats as often as its followers need.
     std::thread::sleep(Duration::from_secs(5));
     let status = cluster.node_status(0, CellId(0)).expect("no reply");
-    assert_eq!((status.role.as_str(), status.term), ("leader", term));
+    assert_eq!((status.role, status.term), (ReplicaRole::Leader, term));
     for at in 0..3 {
         assert!(await_stderr(cluster.process(at), "have different timing").contains("heartbeat_ms 5000"));
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use lockstep_client::Client;
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, ReplicaRole};
 use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
@@ -57,6 +57,6 @@ async fn leases_that_expire_together_cost_no_election_or_session() {
         (Instant::now() >= settled).then_some(())
     });
     let after = status();
-    assert_eq!((&*after.role, after.term, after.sessions), ("leader", before.term, SESSIONS));
+    assert_eq!((after.role, after.term, after.sessions), (ReplicaRole::Leader, before.term, SESSIONS));
     cluster.assert_converged(CELL);
 }

@@ -4,7 +4,7 @@ use lockstep_client::admin::{MemberDetailInfo, MembersInfo};
 use lockstep_inspect::cluster::query_cells;
 use lockstep_inspect::text::{format_cells, group_by_message};
 use lockstep_inspect::{status, table};
-use lockstep_wire::{CellId, LogIndex, NodeId};
+use lockstep_wire::{CellId, LogIndex, NodeId, ReplicaRole};
 use serde_json::{Value, json};
 
 use super::MembersArgs;
@@ -125,7 +125,7 @@ fn row(member: &MemberDetailInfo, state: String) -> [String; 5] {
 pub(super) fn describe(view: &CellView) -> String {
     let CellView { cell, members, role, .. } = view;
     let mut text = match members.leader {
-        NodeId(0) if role == "bootstrapping" => {
+        NodeId(0) if *role == ReplicaRole::Bootstrapping => {
             // A node cannot detect that it was reformatted, so its view may be wrong.
             format!(
                 "cell {cell}: not bootstrapped according to node {}; run `lockstep status` to query \
@@ -136,7 +136,7 @@ pub(super) fn describe(view: &CellView) -> String {
         NodeId(0) => format!("cell {cell}: no leader; membership according to node {}\n", members.node),
         leader => format!("cell {cell}: leader node {leader}\n"),
     };
-    if members.members.is_empty() && role != "bootstrapping" {
+    if members.members.is_empty() && *role != ReplicaRole::Bootstrapping {
         text += "  no members: this node is waiting to join\n";
     }
     text += &table::indented(members.members.iter().map(|member| row(member, state(view, member))));
@@ -168,7 +168,7 @@ pub(super) fn as_json(view: &CellView) -> Value {
     json!({
         "cell": cell.0,
         "leader": (members.leader != NodeId(0)).then_some(members.leader.0),
-        "bootstrapping": role == "bootstrapping",
+        "bootstrapping": *role == ReplicaRole::Bootstrapping,
         "changing": members.is_changing,
         "highest_node": members.node_max.0,
         "members": rows,

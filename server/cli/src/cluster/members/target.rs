@@ -193,7 +193,7 @@ impl Target {
         for view in cells {
             let own = status_of(&self.endpoint, cluster.id, view.cell, cluster.timeout, &cluster.credentials)
                 .await?;
-            if let Some(reason) = join_error(&view.members, info, &own.role) {
+            if let Some(reason) = join_error(&view.members, info, own.role) {
                 return Err(Failure::Refused(reason));
             }
             if own.access_checksum != view.access_checksum {

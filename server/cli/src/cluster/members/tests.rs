@@ -2,7 +2,7 @@
 
 use lockstep_client::admin::{MemberDetailInfo, MembersInfo};
 use lockstep_core::MembershipError;
-use lockstep_wire::{ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex};
+use lockstep_wire::{ClusterId, FeatureLevel, Incarnation, Levels, Lineage, LogIndex, ReplicaRole};
 
 use super::show::{as_json, describe, describe_all};
 use super::target::{State, first_cell};
@@ -57,7 +57,7 @@ fn joining_node(node: u16) -> MembersInfo {
 pub(crate) fn view(cell: u16, node_max: u16, nodes: &[u16]) -> CellView {
     CellView {
         cell: CellId(cell),
-        role: "leader".to_owned(),
+        role: ReplicaRole::Leader,
         stalled: Vec::new(),
         catching_up: Vec::new(),
         access_checksum: 0,
@@ -141,20 +141,24 @@ fn incompatible_node_is_rejected() {
         let error = first_cell(&cluster, "db:7400", &new.clone().into()).err();
         error.or_else(|| join_error(&cell(), new, role)).unwrap_or_default()
     };
-    assert_eq!(error_for(&joining_node(4), "joining"), "");
-    assert_eq!(error_for(&joining_node(2), "follower"), "", "adding is idempotent");
+    assert_eq!(error_for(&joining_node(4), ReplicaRole::Joining), "");
+    assert_eq!(error_for(&joining_node(2), ReplicaRole::Follower), "", "adding is idempotent");
     for (new, role, expected) in [
-        (MembersInfo { cluster: ClusterId([2; 16]), ..joining_node(4) }, "joining", "of cluster"),
+        (MembersInfo { cluster: ClusterId([2; 16]), ..joining_node(4) }, ReplicaRole::Joining, "of cluster"),
         (
             MembersInfo { cells: 1, ..joining_node(4) },
-            "joining",
+            ReplicaRole::Joining,
             "formatted with 1 cell, but the cluster has 2 cells",
         ),
-        (MembersInfo { hosted: CellSet(0), ..joining_node(4) }, "joining", "removed from all its cells"),
-        (joining_node(4), "bootstrapping", "is not waiting to join"),
+        (
+            MembersInfo { hosted: CellSet(0), ..joining_node(4) },
+            ReplicaRole::Joining,
+            "removed from all its cells",
+        ),
+        (joining_node(4), ReplicaRole::Bootstrapping, "is not waiting to join"),
         (
             MembersInfo { peer_address: String::new(), ..joining_node(4) },
-            "joining",
+            ReplicaRole::Joining,
             "does not advertise a peer address",
         ),
     ] {
@@ -234,7 +238,7 @@ fn members_are_shown_with_lag() {
     let mut view = CellView {
         cell: CellId(3),
         members,
-        role: "leader".to_owned(),
+        role: ReplicaRole::Leader,
         stalled: Vec::new(),
         catching_up: Vec::new(),
         access_checksum: 0,
@@ -258,7 +262,7 @@ fn not_bootstrapped_cell_is_reported() {
     let not_bootstrapped = CellView {
         cell: CellId(0),
         members,
-        role: "bootstrapping".to_owned(),
+        role: ReplicaRole::Bootstrapping,
         stalled: Vec::new(),
         catching_up: Vec::new(),
         access_checksum: 0,
@@ -269,7 +273,7 @@ fn not_bootstrapped_cell_is_reported() {
         "cell 0: not bootstrapped according to node 1; run `lockstep status` to query all members\n"
     );
     assert_eq!(as_json(&not_bootstrapped)["bootstrapping"], true);
-    let joining = CellView { role: "joining".to_owned(), ..not_bootstrapped };
+    let joining = CellView { role: ReplicaRole::Joining, ..not_bootstrapped };
     assert!(describe(&joining).ends_with("  no members: this node is waiting to join\n"));
 }
 

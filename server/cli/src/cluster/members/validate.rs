@@ -5,13 +5,13 @@ use lockstep_client::internal::is_endpoint;
 use lockstep_core::{MemberInfo, Membership, MembershipError};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status::SETTLE_TIME;
-use lockstep_wire::{CellSet, NodeId};
+use lockstep_wire::{CellSet, NodeId, ReplicaRole};
 
 use super::survey::Survey;
 use super::view::CellView;
 
 /// Returns why a node cannot join, if there is a reason. Adding an existing member again is allowed.
-pub(super) fn join_error(members: &MembersInfo, new: &MembersInfo, role: &str) -> Option<String> {
+pub(super) fn join_error(members: &MembersInfo, new: &MembersInfo, role: ReplicaRole) -> Option<String> {
     let node = new.node;
     if !new.levels.contains(members.level) {
         return Some(
@@ -22,7 +22,7 @@ pub(super) fn join_error(members: &MembersInfo, new: &MembersInfo, role: &str) -
     if members.members.iter().any(is_same) {
         return None;
     }
-    if role == "bootstrapping" {
+    if role == ReplicaRole::Bootstrapping {
         return Some(format!(
             "node {node} is not waiting to join, but to bootstrap a cluster; pass an empty node instead"
         ));

@@ -10,7 +10,7 @@ use lockstep_core::planner::CellState;
 use lockstep_inspect::cluster::{Cluster, select_cells};
 use lockstep_inspect::groups::known_members;
 use lockstep_inspect::status;
-use lockstep_wire::{CellId, Lineage, NodeId};
+use lockstep_wire::{CellId, Lineage, NodeId, ReplicaRole};
 
 use super::validate::to_membership;
 
@@ -23,7 +23,7 @@ pub(crate) struct CellView {
     pub(crate) cell: CellId,
     pub(crate) members: MembersInfo,
     /// Role of the responding node.
-    pub(crate) role: String,
+    pub(crate) role: ReplicaRole,
     /// Members that store no entries, according to the leader.
     pub(crate) stalled: Vec<NodeId>,
     /// Members that store none yet, because a snapshot or a backlog is in transit.

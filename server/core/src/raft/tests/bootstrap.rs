@@ -5,7 +5,7 @@ use lockstep_wire::peer::{
     CellHello, Manifest, MemberIncarnation, PeerMessage, PeerRejection, VoteKind, kind,
 };
 use lockstep_wire::reply::DETAIL_BYTES_MAX;
-use lockstep_wire::{BootstrapId, CellId, Levels, LogIndex, NodeId, Rows, Term};
+use lockstep_wire::{BootstrapId, CellId, Levels, LogIndex, NodeId, ReplicaRole, Rows, Term};
 
 use super::cluster::{Cluster, ELECTION_MIN};
 use crate::Span;
@@ -123,7 +123,9 @@ fn member_reconfirms_manifest_after_crash() {
     cluster.start_all();
     cluster.member(3).disk_delay = Span::from_ms(20);
     cluster.run_for(Span::from_ms(25));
-    assert!(cluster.raft(2).role_name() == "bootstrapping" || cluster.raft(2).leader().is_some());
+    assert!(
+        cluster.raft(2).replica_role() == ReplicaRole::Bootstrapping || cluster.raft(2).leader().is_some()
+    );
     cluster.crash(NodeId(3));
     cluster.crash(NodeId(2));
     cluster.run_for(Span::from_ms(10));
@@ -215,7 +217,7 @@ fn pending_bootstrap_reports_missing_members() {
     cluster.run_for(Span::from_ms(15_000));
     let reports: Vec<String> = cluster.member(1).reports.iter().cloned().collect();
     expect!["cell 7 is not bootstrapped on this node: waiting for node 2 to connect and store the manifest. If it is running, check its log; it may be rejecting this node for having a different data directory"].assert_eq(&reports.join("\n"));
-    assert_eq!(cluster.raft(1).role_name(), "bootstrapping");
+    assert_eq!(cluster.raft(1).replica_role(), ReplicaRole::Bootstrapping);
     let names_node_2 = |report: &String| report.contains("waiting for node 2 to connect");
     assert!(cluster.member(3).reports.iter().any(names_node_2), "node 3 must also report node 2 as missing");
     for (node, other) in [(1, 3), (3, 1)] {

@@ -2,7 +2,7 @@
 
 use expect_test::expect;
 use lockstep_wire::peer::{Candidacy, Heartbeat, HeartbeatKind, PeerMessage, VoteKind, kind};
-use lockstep_wire::{CellId, LogIndex, NodeId, RoundId, Term};
+use lockstep_wire::{CellId, LogIndex, NodeId, ReplicaRole, RoundId, Term};
 
 use super::cluster::{Cluster, ELECTION_MAX, ELECTION_MIN, SECOND};
 use crate::raft::Urgency;
@@ -182,7 +182,7 @@ fn partitioned_follower_cannot_disrupt_leader() {
     let (leader, [_, cut_off]) = cluster.roles();
     cluster.cut.insert((leader, cut_off));
     cluster.run_for(Span::from_ms(20_000));
-    assert_eq!(cluster.raft(cut_off.0).role_name(), "pre-candidate");
+    assert_eq!(cluster.raft(cut_off.0).replica_role(), ReplicaRole::PreCandidate);
     cluster.cut.clear();
     cluster.run_for(SECOND);
     assert_eq!(cluster.serving_leader(), Some(leader));

@@ -5,7 +5,7 @@ use lockstep_wire::peer::{
     PeerMessage,
 };
 use lockstep_wire::{
-    BootstrapId, Field, Incarnation, Levels, LogIndex, MemberChange, NodeId, RoundId, Rows, Term,
+    BootstrapId, Field, Incarnation, Levels, LogIndex, MemberChange, NodeId, ReplicaRole, RoundId, Rows, Term,
 };
 
 use super::super::{Raft, RaftConfig, Restored, Urgency};
@@ -61,13 +61,13 @@ fn a_learner_catches_up_and_counts_only_once_it_is_promoted() {
         cluster.propose(leader, b"some work");
     }
     let learner = add(&mut cluster);
-    assert_eq!(cluster.raft(learner.0).role_name(), "learner");
+    assert_eq!(cluster.raft(learner.0).replica_role(), ReplicaRole::Learner);
     assert_eq!(cluster.raft(learner.0).last_index(), cluster.raft(leader.0).last_index());
     assert_eq!(cluster.raft(leader.0).majority(), 2);
     promote(&mut cluster, learner);
     assert_eq!(voters(&cluster, leader), [1, 2, 3, 4]);
     assert_eq!(voters(&cluster, learner), [1, 2, 3, 4]);
-    assert_eq!(cluster.raft(learner.0).role_name(), "follower");
+    assert_eq!(cluster.raft(learner.0).replica_role(), ReplicaRole::Follower);
     // The quorum is now three of four.
     let others: Vec<NodeId> = cluster.nodes().into_iter().filter(|node| *node != leader).collect();
     cluster.crash(others[0]);
@@ -88,7 +88,7 @@ fn a_learner_that_loses_its_leader_does_not_campaign() {
     cluster.isolate(learner);
     cluster.run_for(Span::from_ms(10_000));
     assert_eq!(cluster.raft(learner.0).term(), term);
-    assert_eq!(cluster.raft(learner.0).role_name(), "learner");
+    assert_eq!(cluster.raft(learner.0).replica_role(), ReplicaRole::Learner);
 }
 
 #[test]
@@ -98,14 +98,14 @@ fn removed_node_is_notified_and_does_not_disrupt() {
     cluster.begin_trace();
     commit_change(&mut cluster, &MemberChange::Remove { node: removed });
     assert!(cluster.end_trace().contains(&format!("{removed}    removed")));
-    assert_eq!(cluster.raft(removed.0).role_name(), "removed");
+    assert_eq!(cluster.raft(removed.0).replica_role(), ReplicaRole::Removed);
     assert_eq!(cluster.raft(removed.0).leader(), None, "a removed node reports no leader");
     let term = cluster.raft(leader.0).term();
     // It is notified again after a restart, although its log lacks the removal.
     cluster.crash(removed);
     cluster.start(removed);
     cluster.run_for(Span::from_ms(5_000));
-    assert_eq!(cluster.raft(removed.0).role_name(), "removed");
+    assert_eq!(cluster.raft(removed.0).replica_role(), ReplicaRole::Removed);
     assert_eq!((cluster.serving_leader(), cluster.raft(leader.0).term()), (Some(leader), term));
 }
 
@@ -126,7 +126,7 @@ fn removed_nodes_cannot_elect_a_leader_by_old_membership() {
     assert!(cluster.raft(leader.0).committed() >= index);
     cluster.start(kept);
     cluster.run_for(Span::from_ms(1_000));
-    assert_eq!(cluster.raft(kept.0).role_name(), "removed");
+    assert_eq!(cluster.raft(kept.0).replica_role(), ReplicaRole::Removed);
     // These two are a majority of the initial membership.
     cluster.crash(leader);
     cluster.crash(kept);
@@ -299,7 +299,7 @@ fn truncation_reverts_uncommitted_change() {
     cluster.run_for(Span::from_ms(3_000));
     assert_eq!(voters(&cluster, old), [1, 2, 3]);
     assert!(!cluster.raft(old.0).is_membership_changing());
-    assert_ne!(cluster.raft(removed.0).role_name(), "removed");
+    assert_ne!(cluster.raft(removed.0).replica_role(), ReplicaRole::Removed);
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn joining_node_reports_waiting_once() {
     };
     let new = cluster.add_node();
     assert_eq!(count_reports(&mut cluster, 30_000), 1);
-    assert_eq!(cluster.raft(new.0).role_name(), "joining");
+    assert_eq!(cluster.raft(new.0).replica_role(), ReplicaRole::Joining);
     cluster.crash(new);
     cluster.start(new);
     assert_eq!(count_reports(&mut cluster, 30_000), 1, "reported again after a restart");
@@ -366,7 +366,7 @@ fn node_removed_before_finishing_bootstrap_is_notified() {
     cluster.start(late);
     assert!(!cluster.raft(late.0).is_bootstrapped());
     cluster.run_for(Span::from_ms(2_000));
-    assert_eq!(cluster.raft(late.0).role_name(), "removed");
+    assert_eq!(cluster.raft(late.0).replica_role(), ReplicaRole::Removed);
 }
 
 #[test]
@@ -393,13 +393,13 @@ fn node_started_before_bootstrap_can_join() {
     cluster.start(NodeId(2));
     let early = cluster.add_node();
     cluster.run_for(Span::from_ms(3_000));
-    assert_eq!(cluster.raft(early.0).role_name(), "joining");
+    assert_eq!(cluster.raft(early.0).replica_role(), ReplicaRole::Joining);
     cluster.start(NodeId(3));
     cluster.run_until_serving(Span::from_ms(5_000));
     cluster.run_for(Span::from_ms(2_000));
     let request = learner(&mut cluster, early);
     commit_change(&mut cluster, &request);
-    assert_eq!(cluster.raft(early.0).role_name(), "learner");
+    assert_eq!(cluster.raft(early.0).replica_role(), ReplicaRole::Learner);
     promote(&mut cluster, early);
 }
 

@@ -1,7 +1,9 @@
 //! Tests of members that restart from older copies of their directories.
 
 use lockstep_wire::peer::{AppendOutcome, PeerMessage, kind};
-use lockstep_wire::{LogIndex, MemberChange, NodeId, SnapshotChunk, SnapshotId, Term};
+use lockstep_wire::{
+    LogIndex, MemberChange, NodeId, Quarantine, ReplicaRole, SnapshotChunk, SnapshotId, Term,
+};
 
 use super::cluster::{Cluster, SECOND};
 use super::member::Disk;
@@ -60,10 +62,16 @@ fn intact_node_refuses_a_rolled_back_majority() {
                 restart(&mut cluster, intact);
             }
             cluster.run_for(SETTLE);
-            assert_eq!(cluster.raft(intact.0).role_name(), "log-conflict");
+            assert_eq!(
+                cluster.raft(intact.0).replica_role(),
+                ReplicaRole::Quarantined(Quarantine::LogConflict)
+            );
             assert_eq!(cluster.raft(cluster.leader().0).progress(intact), Some(LogIndex(0)));
             restart(&mut cluster, intact);
-            assert_eq!(cluster.raft(intact.0).role_name(), "log-conflict");
+            assert_eq!(
+                cluster.raft(intact.0).replica_role(),
+                ReplicaRole::Quarantined(Quarantine::LogConflict)
+            );
             cluster.run_for(SETTLE);
             assert_eq!(cluster.copy_disk(intact).log, log);
         }
@@ -80,7 +88,7 @@ fn node_with_a_log_conflict_is_never_removed() {
     let bootstrap_id = cluster.raft(intact.0).bootstrap_id().unwrap();
     let incarnation = cluster.member(intact.0).incarnation;
     cluster.deliver(cluster.leader(), intact, &PeerMessage::Removed { bootstrap_id, incarnation });
-    assert_eq!(cluster.raft(intact.0).role_name(), "log-conflict");
+    assert_eq!(cluster.raft(intact.0).replica_role(), ReplicaRole::Quarantined(Quarantine::LogConflict));
 }
 
 #[test]
@@ -94,7 +102,7 @@ fn snapshot_that_contradicts_a_committed_entry_is_refused() {
         cluster.step(follower, |raft, now, fx| raft.accept_chunk(leader, &chunk, now, fx)),
         Some(false)
     );
-    assert_eq!(cluster.raft(follower.0).role_name(), "log-conflict");
+    assert_eq!(cluster.raft(follower.0).replica_role(), ReplicaRole::Quarantined(Quarantine::LogConflict));
 }
 
 #[test]
@@ -112,7 +120,7 @@ fn follower_that_lost_entries_does_not_vote_even_after_a_restart() {
     for _ in 0..2 {
         cluster.run_for(SETTLE);
         assert_eq!(cluster.serving_leader(), None);
-        assert_eq!(cluster.raft(victim.0).role_name(), "lost-entries");
+        assert_eq!(cluster.raft(victim.0).replica_role(), ReplicaRole::Quarantined(Quarantine::LostEntries));
         restart(&mut cluster, victim);
     }
     cluster.start(leader);
@@ -122,7 +130,7 @@ fn follower_that_lost_entries_does_not_vote_even_after_a_restart() {
     assert!(remove(&mut cluster, lagging).is_err());
     remove(&mut cluster, victim).unwrap();
     cluster.run_for(SECOND);
-    assert_eq!(cluster.raft(victim.0).role_name(), "removed");
+    assert_eq!(cluster.raft(victim.0).replica_role(), ReplicaRole::Removed);
 }
 
 #[test]
@@ -160,7 +168,7 @@ fn rolled_back_follower_does_not_apply_overwritten_entries() {
     cluster.run_for(SECOND);
     cluster.muted.clear();
     cluster.run_for(SECOND);
-    assert_eq!(cluster.raft(victim.0).role_name(), "lost-entries");
+    assert_eq!(cluster.raft(victim.0).replica_role(), ReplicaRole::Quarantined(Quarantine::LostEntries));
 }
 
 #[test]
@@ -175,7 +183,7 @@ fn lost_acknowledgement_does_not_count_towards_a_commit() {
     restart_from(&mut cluster, victim, copy);
     cluster.run_for(SECOND);
     assert!(cluster.raft(leader.0).committed() < index);
-    assert_eq!(cluster.raft(victim.0).role_name(), "lost-entries");
+    assert_eq!(cluster.raft(victim.0).replica_role(), ReplicaRole::Quarantined(Quarantine::LostEntries));
 }
 
 #[test]

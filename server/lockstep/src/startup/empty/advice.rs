@@ -8,7 +8,7 @@ use lockstep_client::{Credentials, Error};
 use lockstep_core::provision::{Backups, Peers};
 use lockstep_inspect::health::{LOST_GROUP_ADVICE, advise_empty_member};
 use lockstep_node::{NodeAddress, NodeError};
-use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId};
+use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId, ReplicaRole};
 use tokio::sync::watch;
 
 use crate::config::ServeConfig;
@@ -138,7 +138,7 @@ fn endpoints(replies: &[Reply<'_>]) -> String {
 
 fn newest<'a>(replies: &'a [Reply<'_>]) -> Option<&'a StatusInfo> {
     let statuses = replies.iter().flat_map(|(_, status)| status);
-    statuses.filter(|status| status.role != "bootstrapping").max_by_key(|status| status.committed)
+    statuses.filter(|status| status.role != ReplicaRole::Bootstrapping).max_by_key(|status| status.committed)
 }
 
 /// Returns `None` unless the replies list a member at this node's address.
@@ -159,7 +159,7 @@ fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups) -> String
     let address = &own.client;
     let endpoints = endpoints(replies);
     let mut statuses = replies.iter().flat_map(|(_, status)| status);
-    let restored = statuses.find(|it| it.role == "bootstrapping" && it.lineage.epoch > Epoch(0));
+    let restored = statuses.find(|it| it.role == ReplicaRole::Bootstrapping && it.lineage.epoch > Epoch(0));
     match advise_member(own, replies) {
         Some(text) => text,
         None if newest(replies).is_some() => format!(

@@ -10,7 +10,7 @@ use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_wire::limit::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use lockstep_wire::reply::Reply;
 use lockstep_wire::request::{Acquire, Mode, Mutation, Request};
-use lockstep_wire::{CellId, Nonce, RequestId, Rows, SessionId, Status};
+use lockstep_wire::{CellId, Nonce, ReplicaRole, RequestId, Rows, SessionId, Status};
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
@@ -162,7 +162,7 @@ fn flood_with_requests(entry: Entry) {
     assert!(granted > u64::from(FLOODERS) * PIPELINE_DEPTH, "{granted} granted");
     assert!(grown < GROWTH_KIB_MAX, "{grown} KiB");
     let after = cluster.node_status(leader_index, CELL).expect("no reply");
-    assert_eq!((after.role.as_str(), after.term), ("leader", before.term));
+    assert_eq!((after.role, after.term), (ReplicaRole::Leader, before.term));
     assert!(guard.is_held(), "a session with keep-alives must survive the flood");
     runtime.block_on(guard.release()).expect("release failed");
     let sent_at = Instant::now();
@@ -244,7 +244,7 @@ fn leave_replies_unread(entry: Entry) {
         assert_eq!(response.reply().status(), Status::Ok);
     }
     let after = cluster.node_status(leader_index, CELL).expect("no reply");
-    assert_eq!((after.role.as_str(), after.term), ("leader", before.term));
+    assert_eq!((after.role, after.term), (ReplicaRole::Leader, before.term));
 }
 
 /// The flood is several times what the receive buffers hold, and what a barrier would wait for.
