@@ -24,9 +24,9 @@ def wait(claim, condition, seconds=180):
     print(f"ok: {claim}", flush=True)
 
 
-def documented(page, start):
-    """The shell block in a page of docs/ops that starts with the given text."""
-    blocks = (DEPLOY / "../../docs/ops" / page).read_text().split("```sh\n")
+def documented(page, start, language="sh"):
+    """The code block in a page of docs/ops that starts with the given text."""
+    blocks = (DEPLOY / "../../docs/ops" / page).read_text().split(f"```{language}\n")
     blocks = [textwrap.dedent(it.split("```")[0]) for it in blocks[1:]]
     [block] = [it for it in blocks if it.startswith(start)]
     return block

@@ -1,0 +1,159 @@
+"""Installs a cluster on three virtual machines as the guides say, and disturbs it. `.ci/machines` runs this."""
+
+import json
+import os
+import subprocess
+import traceback
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from guest import Guest, boot, create_network, cut_power
+from leases import Client, Load, Violation
+from shell import documented, run, wait
+
+INIT = documented("setup.md", "export LOCKSTEP_TLS_CA")
+EXPORTS = "".join(line for line in INIT.splitlines(keepends=True) if line.startswith("export "))
+APT = "DEBIAN_FRONTEND=noninteractive apt-get --yes"
+
+
+def operator(command, code=0):
+    """Runs a command on the host, with the administrator's credentials."""
+    return run(EXPORTS + command, code)
+
+
+def await_health():
+    wait("the cluster is healthy", lambda: operator("lockstep health", None).startswith("healthy: all 8 cells"), 600)
+
+
+def install(guest):
+    guest.run(f"""
+        mkfs.xfs -q /dev/vdb
+        mkdir /var/lib/lockstep /mnt/backups
+        echo '/dev/vdb /var/lib/lockstep xfs noatime,x-systemd.device-timeout=10min' >> /etc/fstab
+        echo 'shared /mnt/backups 9p trans=virtio,msize=512000,_netdev' >> /etc/fstab
+        mount --all
+        cd /mnt/backups/files
+        {APT} install ./lockstep_*.deb
+        install -m 644 lockstep.toml /etc
+        install -m 600 -o lockstep ca.crt {guest.name}.crt {guest.name}.key /etc/lockstep
+        touch /etc/lockstep/denied
+        install -D -m 644 override.conf /etc/systemd/system/lockstep.service.d/override.conf
+        cd
+        {documented("deploy.md", "sudo chown")}
+        {documented("backup.md", "sudo install")}
+        {documented("setup.md", "sudo -u lockstep lockstep serve --check")}
+        {documented("setup.md", "sudo systemctl")}
+        sync
+    """)
+
+
+def set_up(guests):
+    run(documented("tls.md", "lockstep cert ca prod\nfor"))
+    run("mkdir shared/files && cp lockstep_*.deb certs/ca.crt certs/db* shared/files")
+    Path("shared/files/lockstep.toml").write_text(documented("setup.md", 'data = "/var/lib', "toml"))
+    Path("shared/files/override.conf").write_text(documented("deploy.md", "[Unit]", "ini"))
+    boot(guests)
+    list(ThreadPoolExecutor().map(install, guests))
+    run(INIT)
+    await_health()
+    operator(documented("setup.md", "lockstep health"))
+    for guest in guests:
+        # The sandbox must not force the fallback to epoll.
+        assert "[io_uring]" in guest.run(f"ls -l /proc/{guest.property('MainPID')}/fd")
+    backups = "lockstep snapshot list shared/lockstep/ --json"
+    wait("a node has saved a backup", lambda: json.loads(run(backups))["backups"], 600)
+
+
+def check_host_warnings(guest):
+    run("truncate --size 128M shared/files/btrfs.img && mkfs.btrfs shared/files/btrfs.img")
+    guest.run("""
+        cp /mnt/backups/files/btrfs.img .
+        mount --mkdir btrfs.img /mnt/btrfs
+        sed 's|/var/lib/lockstep|/mnt/btrfs|' /etc/lockstep.toml > btrfs.toml
+    """)
+    for command in ["check-host /mnt/btrfs", "serve --check --config btrfs.toml"]:
+        assert "is on btrfs, a copy-on-write" in guest.run(f"lockstep {command}"), command
+    report = guest.run("umount /mnt/btrfs && sudo -u lockstep lockstep check-host /var/lib/lockstep")
+    assert "overwrites in place [ok]" in report, report
+    kernel = [int(part) for part in guest.run("uname -r").split(".")[:2]]
+    assert ("iowait [warning]" in report) == (kernel < [6, 15]), report
+    print("ok: btrfs and the kernel's iowait are reported", flush=True)
+
+
+def reboot(guest):
+    boot_id = guest.run("cat /proc/sys/kernel/random/boot_id").strip()
+    guest.run("systemctl reboot", None)
+    probe = f"grep -q {boot_id} /proc/sys/kernel/random/boot_id || echo rebooted"
+    wait(f"{guest.name} has rebooted", lambda: guest.run(probe, None) == "rebooted\n", 600)
+    guest.await_boot()
+    log = guest.run("journalctl --boot -1 --unit lockstep")
+    assert "lockstep.service: Deactivated successfully" in log, log
+    operator(f"lockstep members wait {guest.number} --timeout 5m")
+
+
+def reinstall(guest):
+    pid = guest.property("MainPID")
+    output = guest.run(f"{APT} reinstall /mnt/backups/files/lockstep_*.deb && sync")
+    assert guest.property("MainPID") == pid, f"the node was restarted:\n{output}"
+    assert "systemctl restart lockstep.service" in output, f"needrestart did not notice the new binary:\n{output}"
+    print("ok: reinstalling the package does not restart the node", flush=True)
+
+
+def maintain(guests):
+    command = EXPORTS + "exec lockstep lock /ls/demo/held --ttl 30s -- sh -c 'touch held && cat'"
+    holder = subprocess.Popen(["bash", "-c", command], stdin=subprocess.PIPE)
+    wait("the holder has its lock", Path("held").exists)
+    reboot(guests[0])
+    reinstall(guests[1])
+    assert holder.poll() is None, "the holder has lost its lock"
+    holder.stdin.close()
+    assert holder.wait(120) == 0
+    print("ok: the holder has kept its lock", flush=True)
+
+
+def violations_after_power_cut(clients, guests, victims):
+    load = Load(clients)
+    load.await_progress("before the power cut")
+    cut_power(victims)
+    if victims != guests:
+        load.await_progress("while a machine is off")
+    boot(victims)
+    load.await_progress("after the power cut")
+    violations = Counter(load.finish())
+    grants = sum(client.grants for client in clients)
+    counts = {violation.name: count for violation, count in violations.items()}
+    print(f"power cut of {len(victims)}: {grants} grants so far; violations: {counts}", flush=True)
+    return violations
+
+
+def main():
+    create_network()
+    guests = [Guest(number) for number in (1, 2, 3)]
+    set_up(guests)
+    check_host_warnings(guests[2])
+    maintain(guests)
+
+    hosts = [guest.host for guest in guests]
+    clients = [Client(f"app{number}", hosts[number % 3:] + hosts[:number % 3]) for number in range(6)]
+    for victims in [guests[2:], guests]:
+        assert not violations_after_power_cut(clients, guests, victims)
+        await_health()
+        for guest in guests:
+            assert guest.property("NRestarts") == "0", f"the node on {guest.name} has crashed"
+
+    # This shows that the disks can lose writes, and that the clients notice.
+    for guest in guests:
+        guest.disk.ignores_flushes = True
+    assert Violation.GRANT_LOST in violations_after_power_cut(clients, guests, guests)
+    print("ok: the same check fails on disks that ignore flushes", flush=True)
+
+
+if __name__ == "__main__":
+    # Do not wait for the threads of the disks and clients. The guests end with the PID namespace.
+    try:
+        main()
+    except BaseException:
+        traceback.print_exc()
+        os._exit(1)
+    os._exit(0)
