@@ -95,7 +95,8 @@ def start_cold_without_first_pod(release):
     print("ok: after all pods have failed, a corrected manifest starts the group without pod 0", flush=True)
 
     before = pod_ids(SURVIVORS)
-    release.values["roll"] = {"timeoutSeconds": 2 * SETTLE_SECONDS}
+    # Longer than the 60 s for which the roll waits for an absent pod.
+    release.values["roll"] = {"timeoutSeconds": 80}
     change_nodes(release, podAnnotations={"changed": "again"})
     assert "s, waiting for lockstep-a-0" in release.await_jobs("Failed")
     assert pod_ids(SURVIVORS) == before
