@@ -75,18 +75,24 @@ initialGroup={{ .Values.initialGroup }},cells={{ .Values.cells }},clusterDomain=
 {{- sortAlpha $pods | toJson }}
 {{- end }}
 
-{{/* Takes a quantity as a string, and returns its bytes, rounded up. The API server stores 1.1Gi as 1181116006400m. */}}
+{{/* Takes a Kubernetes quantity, and returns its value without a unit. */}}
+{{- define "lockstep.number" -}}
+{{- $quantity := toString . | trim }}
+{{- $unit := regexFind "[A-Za-z]*$" $quantity }}
+{{- $decimal := dict "n" 1e-9 "u" 1e-6 "m" 1e-3 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "E" 1e18 }}
+{{- $binary := dict "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 "Ei" 1152921504606846976 }}
+{{- $error := printf "cannot read the quantity %s; use Mi or Gi for a size, and m for CPU" $quantity }}
+{{- get (merge $decimal $binary) $unit | required $error | mulf (trimSuffix $unit $quantity) }}
+{{- end }}
+
+{{/* Takes a quantity, and returns its bytes, rounded up. The API server stores 1.1Gi as 1181116006400m. */}}
 {{- define "lockstep.bytes" -}}
-{{- $unit := regexFind "[A-Za-z]*$" . }}
-{{- $decimal := dict "m" 1e-3 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 }}
-{{- $binary := dict "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}
-{{- $bytes := get (merge $decimal $binary) $unit | required (printf "cannot read the size %s; use Mi or Gi" .) }}
-{{- mulf (trimSuffix $unit .) $bytes | ceil | int64 }}
+{{ include "lockstep.number" . | ceil | int64 }}
 {{- end }}
 
 {{/* Takes a container's resources, and returns the MiB of memory that it is guaranteed. */}}
 {{- define "lockstep.memoryMib" -}}
-{{- $quantity := (.requests).memory | default (.limits).memory | required "resources needs a memory request or limit" | toString }}
+{{- $quantity := (.requests).memory | default (.limits).memory | required "resources needs a memory request or limit" }}
 {{- div (include "lockstep.bytes" $quantity) 1048576 }}
 {{- end }}
 

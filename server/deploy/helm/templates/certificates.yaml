@@ -4,6 +4,8 @@
 {{- range include "lockstep.groups" . | fromJsonArray }}
   {{- /* A wildcard would cover every Service in the namespace. */}}
   {{- $names := list (include "lockstep.clientHost" $) (include "lockstep.nodesHost" $) "localhost" }}
+  {{- $client := printf "%s-client" (include "lockstep.name" $) }}
+  {{- $names = concat $names (list $client (printf "%s.%s" $client $.Release.Namespace) (printf "%s.%s.svc" $client $.Release.Namespace)) }}
   {{- range .pods }}{{ $names = append $names (printf "%s.%s" . (include "lockstep.domain" $)) }}{{ end }}
   {{- $owners = append $owners (dict "root" $ "component" "node" "suffix" .name "group" .name "keep" true "names" $names) }}
 {{- end }}

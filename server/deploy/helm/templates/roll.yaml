@@ -73,11 +73,22 @@ spec:
 {{- end }}
 
 {{- /*
+An install over the nodes that an uninstall has left is an upgrade for them. A first install must not wait for its checks,
+whose Secrets, hosts or backup location may come later.
+*/}}
+{{- $events := "post-upgrade,post-rollback" }}
+{{- range $statefulSets }}
+  {{- if and $.Release.IsInstall (lookup "apps/v1" "StatefulSet" $.Release.Namespace .) }}
+    {{- $events = "post-install,post-upgrade,post-rollback" }}
+  {{- end }}
+{{- end }}
+
+{{- /*
 Helm waits only for a hook. It starts one only once the proxies are ready, which needs a quorum, so a hook alone could not
 repair a group. The same Job therefore runs in both ways.
 */}}
 {{- $plain := dict "argocd.argoproj.io/hook" "Sync" }}
-{{- $hook := dict "argocd.argoproj.io/hook" "Skip" "helm.sh/hook" "post-upgrade,post-rollback" "helm.sh/hook-output-log-policy" "hook-failed" }}
+{{- $hook := dict "argocd.argoproj.io/hook" "Skip" "helm.sh/hook" $events "helm.sh/hook-output-log-policy" "hook-failed" }}
 {{- range list $plain $hook }}
 {{- $job := set (omit $roll "suffix") "suffix" (printf "roll-%s" (randAlphaNum 8 | lower)) }}
 ---

@@ -22,6 +22,24 @@
   {{- $groups = append $groups .name }}
 {{- end }}
 
+{{- /* Kubernetes refuses a limit below its request only halfway through an upgrade, or when it creates the pod. */}}
+{{- $resourcesByOwner := dict }}
+{{- range include "lockstep.groups" . | fromJsonArray }}{{ $_ := set $resourcesByOwner (print "group " .name) .resources }}{{ end }}
+{{- if .Values.proxy.replicas }}{{ $_ := set $resourcesByOwner "the proxies" .Values.proxy.resources }}{{ end }}
+{{- if .Values.roll.enabled }}{{ $_ := set $resourcesByOwner "the roll" .Values.roll.resources }}{{ end }}
+{{- range $owner, $resources := $resourcesByOwner }}
+  {{- range $resource, $limit := ($resources).limits }}
+    {{- $request := get ($resources.requests | default dict) $resource }}
+    {{- $isNull := kindIs "invalid" $limit }}
+    {{- if and $request (not $isNull) }}
+      {{- if lt (include "lockstep.number" $limit | float64) (include "lockstep.number" $request | float64) }}
+        {{- $error := "the %s limit of %s, %v, is below the request, %v; raise the limit, or set a lower resources.requests.%s" }}
+        {{- fail (printf $error $resource $owner $limit $request $resource) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
 {{- /* The rest gives early errors where Helm can read the cluster. Under `helm template`, every lookup is empty. */}}
 {{- $claims := list }}
 {{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}

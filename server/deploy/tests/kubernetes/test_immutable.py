@@ -1,4 +1,4 @@
-"""Changes the immutable fields of a StatefulSet with Helm 3 and 4, while the Jobs of the previous revision exist."""
+"""With Helm 3 and 4, installs over a running node, and makes changes that Kubernetes would refuse while earlier Jobs exist."""
 
 import contextlib
 import json
@@ -34,6 +34,30 @@ def refuse_changes(release):
     release.helm(node=release.values["node"] | {"storage": {"size": "1024Mi"}})
 
 
+def refuse_low_limit(release):
+    node = release.values["node"] | {"resources": {"limits": {"memory": "1Gi"}}}
+    refuse(release, "memory limit of group a, 1Gi, is below the request, 2Gi", node=node)
+
+
+def install_without_secret(release):
+    """A first install must not wait for its check, which cannot start before the Secret exists."""
+    run("kubectl get secret lockstep-node -o yaml > secret.yaml && kubectl delete secret lockstep-node")
+    release.helm(node=release.values["node"] | {"replicas": 1, "storage": {"size": "1Gi"}}, proxy={"replicas": 0})
+    run("kubectl create -f secret.yaml")
+    release.follow("kubectl wait pod/lockstep-a-0")
+
+
+def install_over_running_node(release):
+    pod = get("pod lockstep-a-0")["metadata"]["uid"]
+    run("helm uninstall lockstep")
+    output = release.helm(1, node=release.values["node"] | {"config": "misspelt = 1"})
+    assert "misspelt" in output, output
+    release.helm()
+    assert "misspelt" not in json.dumps(get("statefulset lockstep-a")["spec"])
+    assert get("pod lockstep-a-0")["metadata"]["uid"] == pod
+    print("ok: an install over a running node fails with its check, and can be corrected", flush=True)
+
+
 def resize(release):
     pod = get("pod lockstep-a-0")["metadata"]["uid"]
     run("kubectl delete statefulset lockstep-a --cascade=orphan")
@@ -67,8 +91,9 @@ def check(major):
     name = f"helm{major}"
     Path(name).mkdir()
     with contextlib.chdir(name), helm_version(major), Release(name) as release:
-        release.helm(node=release.values["node"] | {"replicas": 1, "storage": {"size": "1Gi"}}, proxy={"replicas": 0})
-        release.follow("kubectl wait pod/lockstep-a-0")
+        install_without_secret(release)
+        install_over_running_node(release)
+        refuse_low_limit(release)
         refuse_changes(release)
         resize(release)
         compare_sizes(release)

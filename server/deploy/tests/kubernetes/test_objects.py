@@ -8,7 +8,7 @@ import yaml
 from cloudcoil.models.cert_manager.v1 import Certificate
 from cloudcoil.models.prometheus_operator.v1 import PodMonitor, PrometheusRule
 from cluster import get
-from release import CHART, Release
+from release import CHART, Release, helm_version, lockstep
 from shell import DEPLOY, run
 
 MODELS = {model.__name__: model for model in [Certificate, PodMonitor, PrometheusRule]}
@@ -93,6 +93,54 @@ def check_values():
     print("ok: the chart rejects invalid values, and derives the memory limits")
 
 
+def check_limits():
+    def render(code, **values):
+        return run(f"helm template x {CHART} --set insecure=true -f -", code, input=json.dumps(values))
+
+    def limited(**limits):
+        return {"resources": {"limits": limits}}
+
+    for memory in ["2047Mi", "1.9Gi", "2G", "2e9", "2E9", "2147483647000m", 2147483647, 0]:
+        assert "memory limit of group a" in render(1, node=limited(memory=memory)), memory
+    for cpu in ["499m", "0.4", 0.4]:
+        assert "cpu limit of group a" in render(1, node=limited(cpu=cpu)), cpu
+    assert "limit of group b" in render(1, groups=[{"name": "a"}, {"name": "b"} | limited(memory="1Gi")])
+    assert "limit of the proxies" in render(1, proxy=limited(memory="512Mi"))
+    assert "limit of the roll" in render(1, roll=limited(memory="32Mi"))
+    assert "cannot read" in render(1, node=limited(memory="4GB"))
+
+    sizes = ["2Gi", "2048Mi", "+2.Gi", ".5Ti", "3G", "3e9", "3E+9", "1E", "1Ei", "2147483648000m", 2147483648]
+    valid = [limited(memory=it) for it in sizes]
+    valid += [limited(cpu=it) for it in ["500m", "500000u", "500000000n", "5e-1", 0.5, 1]]
+    valid.append(limited(**{"ephemeral-storage": "1Gi"}))
+    manifest = render(0, groups=[{"name": f"g{index}"} | it for index, it in enumerate(valid)])
+    stateful_sets = [it for it in manifest.split("\n---\n") if "kind: StatefulSet" in it]
+    run("kubectl create --dry-run=server -f -", input="\n---\n".join(stateful_sets))
+    render(0, node=limited(memory=None), proxy={"resources": {"limits": None}}, roll={"resources": None})
+    render(0, node={"resources": {"requests": None, "limits": {"memory": "1Gi"}}})
+    render(0, node=limited(memory="1Gi"), groups=[{"name": "a"} | limited(memory="3Gi")])
+    render(0, proxy=limited(memory="1Mi") | {"replicas": 0}, roll=limited(memory="1Mi") | {"enabled": False})
+    print("ok: the chart refuses a limit only if it is below its pod's request")
+
+
+def check_short_names(release):
+    """The cluster runs with the names of the chart's Certificate. The guide has two commands that issue a node's."""
+    names = ["lockstep-client", "lockstep-client.objects", "lockstep-client.objects.svc"]
+    run("cp certs/node.crt first.crt")
+    release.follow("lockstep cert node")
+    for name in names:
+        run(f"openssl verify -CAfile certs/ca.crt -verify_hostname {name} first.crt certs/node.crt")
+        lockstep("lockstep-a-0", f"lock /ls/demo/job --endpoints {name}:7400 -- lockstep --version")
+    print("ok: the nodes' certificates cover the short names of the client Service")
+
+
+def check_commands_in_pod(release):
+    release.follow("kubectl exec lockstep-a-0 -- lockstep serve")
+    assert "cluster.members" in release.follow("kubectl get pod lockstep-a-0")
+    assert "ok: 8 snapshots" in release.follow("(umask")
+    print("ok: the guide's commands check and print the configuration, and fetch a backup")
+
+
 def check_longest_names():
     manifest = run(f"helm template {'x' * 30} {CHART} --set insecure=true")
     run("kubectl apply --dry-run=server -f -", input=manifest)
@@ -131,6 +179,9 @@ def main():
     check_values()
     with Release("objects") as release:
         validate({"insecure": True, "node": {"replicas": 1}, "proxy": {"replicas": 0}, "monitoring": {"podMonitor": True}})
+        for major in [3, 4]:
+            with helm_version(major):
+                check_limits()
         check_longest_names()
         specs = validate(EVERYTHING)
         assert specs["PrometheusRule"] == [yaml.safe_load((DEPLOY / "monitoring/alerts.yml").read_text())]
@@ -144,6 +195,8 @@ def main():
         for service in ["lockstep-proxy", "lockstep-proxy-headless"]:
             run(f"curl -sSf --cacert certs/ca.crt https://{service}.objects.svc:7410/livez")
         print("ok: the Certificates' names and the PodMonitors' TLS settings work")
+        check_short_names(release)
+        check_commands_in_pod(release)
 
 
 if __name__ == "__main__":
