@@ -39,7 +39,7 @@ class Client:
     def __init__(self, namespace, hosts):
         self.path = f"/ls/{namespace}"
         tls = ssl.create_default_context(cafile="certs/ca.crt")
-        tls.load_cert_chain("certs/ops.crt", "certs/ops.key")
+        tls.load_cert_chain("certs/app.crt", "certs/app.key")
         self.connections = itertools.cycle(http.client.HTTPSConnection(it, 7410, timeout=15, context=tls) for it in hosts)
         self.connection = next(self.connections)
         self.held = {}

@@ -34,7 +34,7 @@ def install(guest):
         echo 'shared /mnt/backups 9p trans=virtio,msize=512000,_netdev' >> /etc/fstab
         mount --all
         cd /mnt/backups/files
-        {APT} install ./lockstep_*.deb
+        NEEDRESTART_SUSPEND=1 {APT} install ./lockstep_*.deb
         install -m 644 lockstep.toml /etc
         install -m 600 -o lockstep ca.crt {guest.name}.crt {guest.name}.key /etc/lockstep
         touch /etc/lockstep/denied
@@ -55,6 +55,9 @@ def set_up(guests):
     Path("shared/files/override.conf").write_text(documented("deploy.md", "[Unit]", "ini"))
     boot(guests)
     list(ThreadPoolExecutor().map(install, guests))
+
+
+def initialize(guests):
     run(INIT)
     await_health()
     operator(documented("setup.md", "lockstep health"))
@@ -72,10 +75,11 @@ def check_host_warnings(guest):
         mount --mkdir btrfs.img /mnt/btrfs
         sed 's|/var/lib/lockstep|/mnt/btrfs|' /etc/lockstep.toml > btrfs.toml
     """)
-    for command in ["check-host /mnt/btrfs", "serve --check --config btrfs.toml"]:
-        assert "is on btrfs, a copy-on-write" in guest.run(f"lockstep {command}"), command
-    report = guest.run("umount /mnt/btrfs && sudo -u lockstep lockstep check-host /var/lib/lockstep")
-    assert "overwrites in place [ok]" in report, report
+    report = guest.run("lockstep check-host /mnt/btrfs")
+    log = guest.run("lockstep serve --check --config btrfs.toml && umount /mnt/btrfs")
+    for output in [report, log]:
+        assert "is on btrfs, a copy-on-write" in output, output
+    assert "copy-on-write" not in guest.run("journalctl --unit lockstep")
     kernel = [int(part) for part in guest.run("uname -r").split(".")[:2]]
     assert ("iowait [warning]" in report) == (kernel < [6, 15]), report
     print("ok: btrfs and the kernel's iowait are reported", flush=True)
@@ -112,6 +116,19 @@ def maintain(guests):
     print("ok: the holder has kept its lock", flush=True)
 
 
+def admit_clients(hosts):
+    """Returns two clients for each node's proxy, which fail over to the others."""
+    namespaces = [f"app{number}" for number in range(2 * len(hosts))]
+    rules = "".join(f'[namespaces.{it}]\nlock = ["cert:app"]\nmax_lease = "24h"\n' for it in namespaces)
+    Path("policy.toml").write_text('[principals."cert:app"]\n' + rules)
+    operator("lockstep cert client app && lockstep policy apply policy.toml --timeout 2m")
+    clients = []
+    for namespace in namespaces:
+        clients.append(Client(namespace, hosts))
+        hosts = hosts[1:] + hosts[:1]
+    return clients
+
+
 def violations_after_power_cut(clients, guests, victims):
     load = Load(clients)
     load.await_progress("before the power cut")
@@ -132,10 +149,10 @@ def main():
     guests = [Guest(number) for number in (1, 2, 3)]
     set_up(guests)
     check_host_warnings(guests[2])
+    initialize(guests)
     maintain(guests)
 
-    hosts = [guest.host for guest in guests]
-    clients = [Client(f"app{number}", hosts[number % 3:] + hosts[:number % 3]) for number in range(6)]
+    clients = admit_clients([guest.host for guest in guests])
     for victims in [guests[2:], guests]:
         assert not violations_after_power_cut(clients, guests, victims)
         await_health()
