@@ -90,6 +90,17 @@ initialGroup={{ .Values.initialGroup }},cells={{ .Values.cells }},clusterDomain=
 {{ include "lockstep.number" . | ceil | int64 }}
 {{- end }}
 
+{{/* Takes a container's resources, and returns them as JSON. Helm can leave a null quantity, which Kubernetes reads as 0. */}}
+{{- define "lockstep.resources" -}}
+{{- $resources := default dict . | toJson | fromJson }}
+{{- range $quantities := list $resources.limits $resources.requests }}
+  {{- range $name, $quantity := $quantities }}
+    {{- if kindIs "invalid" $quantity }}{{ $_ := unset $quantities $name }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- toJson $resources }}
+{{- end }}
+
 {{/* Takes a container's resources, and returns the MiB of memory that it is guaranteed. */}}
 {{- define "lockstep.memoryMib" -}}
 {{- $quantity := (.requests).memory | default (.limits).memory | required "resources needs a memory request or limit" }}

@@ -54,7 +54,7 @@ spec:
             - {name: peer, containerPort: 7401}
             - {name: http, containerPort: 7402}
           {{- include "lockstep.probes" $group | nindent 10 }}
-          resources: {{ toJson .resources }}
+          resources: {{ include "lockstep.resources" .resources }}
       volumes:
         {{- include "lockstep.nodeVolumes" $group | nindent 8 }}
   volumeClaimTemplates:

@@ -65,7 +65,7 @@ spec:
           ports:
             - {name: http, containerPort: 7410}
           {{- include "lockstep.probes" $proxy | nindent 10 }}
-          resources: {{ toJson .Values.proxy.resources }}
+          resources: {{ include "lockstep.resources" .Values.proxy.resources }}
           volumeMounts:
             {{- include "lockstep.mounts" $proxy | nindent 12 }}
       volumes:

@@ -66,7 +66,7 @@ spec:
       containers:
         - {{- include "lockstep.nodeContainer" $group | nindent 10 }}
           args: [serve, --config, /etc/lockstep/config/lockstep.toml, --check, --strict]
-          resources: {{ toJson $.Values.roll.resources }}
+          resources: {{ include "lockstep.resources" $.Values.roll.resources }}
       volumes:
         - {name: data, emptyDir: {}}
         {{- include "lockstep.nodeVolumes" $group | nindent 8 }}
@@ -123,7 +123,7 @@ spec:
             - {name: SELECTOR, value: "app.kubernetes.io/name=lockstep,app.kubernetes.io/instance={{ $.Release.Name }},app.kubernetes.io/component in (node, check)"}
             - {name: STATEFULSETS, value: {{ join "|" $statefulSets | quote }}}
             - {name: TIMEOUT_SECONDS, value: {{ int $.Values.roll.timeoutSeconds | quote }}}
-          resources: {{ toJson $.Values.roll.resources }}
+          resources: {{ include "lockstep.resources" $.Values.roll.resources }}
           volumeMounts: [{name: tmp, mountPath: /tmp}]
           command:
             - sh

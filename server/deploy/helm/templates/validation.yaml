@@ -33,7 +33,7 @@
     {{- $isNull := kindIs "invalid" $limit }}
     {{- if and $request (not $isNull) }}
       {{- if lt (include "lockstep.number" $limit | float64) (include "lockstep.number" $request | float64) }}
-        {{- $error := "the %s limit of %s, %v, is below the request, %v; raise the limit, or set a lower resources.requests.%s" }}
+        {{- $error := "the %s limit of %s, %v, is below the request, %v; raise the limit, or set a lower requests.%s in the same resources" }}
         {{- fail (printf $error $resource $owner $limit $request $resource) }}
       {{- end }}
     {{- end }}

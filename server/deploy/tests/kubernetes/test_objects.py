@@ -93,6 +93,11 @@ def check_values():
     print("ok: the chart rejects invalid values, and derives the memory limits")
 
 
+def workloads_of(manifest):
+    objects = filter(None, yaml.safe_load_all(manifest))
+    return yaml.safe_dump_all(it for it in objects if it["kind"] in ["Deployment", "Job", "StatefulSet"])
+
+
 def check_limits():
     def render(code, **values):
         return run(f"helm template x {CHART} --set insecure=true -f -", code, input=json.dumps(values))
@@ -114,9 +119,11 @@ def check_limits():
     valid += [limited(cpu=it) for it in ["500m", "500000u", "500000000n", "5e-1", 0.5, 1]]
     valid.append(limited(**{"ephemeral-storage": "1Gi"}))
     manifest = render(0, groups=[{"name": f"g{index}"} | it for index, it in enumerate(valid)])
-    stateful_sets = [it for it in manifest.split("\n---\n") if "kind: StatefulSet" in it]
-    run("kubectl create --dry-run=server -f -", input="\n---\n".join(stateful_sets))
+    run("kubectl create --dry-run=server -f -", input=workloads_of(manifest))
     render(0, node=limited(memory=None), proxy={"resources": {"limits": None}}, roll={"resources": None})
+    unlimited = limited(cpu=None, memory=None)
+    manifest = render(0, node=unlimited, proxy=unlimited, roll=unlimited)
+    run("kubectl create --dry-run=server -f -", input=workloads_of(manifest))
     render(0, node={"resources": {"requests": None, "limits": {"memory": "1Gi"}}})
     render(0, node=limited(memory="1Gi"), groups=[{"name": "a"} | limited(memory="3Gi")])
     render(0, proxy=limited(memory="1Mi") | {"replicas": 0}, roll=limited(memory="1Mi") | {"enabled": False})
@@ -137,7 +144,7 @@ def check_short_names(release):
 def check_commands_in_pod(release):
     release.follow("kubectl exec lockstep-a-0 -- lockstep serve")
     assert "cluster.members" in release.follow("kubectl get pod lockstep-a-0")
-    assert "ok: 8 snapshots" in release.follow("(umask")
+    assert "ok: 8 snapshots" in release.follow("file=$(mktemp")
     print("ok: the guide's commands check and print the configuration, and fetch a backup")
 
 
