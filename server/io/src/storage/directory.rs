@@ -89,7 +89,8 @@ pub(super) fn check_access(directory: &OwnedFd, access: OFlags) -> io::Result<()
                 let stat = rustix::fs::statat(directory, &name, AtFlags::empty())?;
                 let message = format!(
                     "permission denied: files such as {name} belong to uid {}, with mode {:o}. \
-                     Run this as the server's user, who must own every file, with mode 600",
+                     Run this as the server's user, who must own every file, with mode 600. If root created \
+                     them by mistake, give the data directory to that user with `chown -R`",
                     stat.st_uid,
                     stat.st_mode & 0o777
                 );

@@ -67,13 +67,14 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
              correct them"
         );
     }
+    let existing = nearest_existing(&settings.node.data);
     // Not an error, because a container may always run as root on a user's volume.
-    if let Some(owner) = owner_locked_out(&settings.node.data) {
+    if let Some(owner) = owner_locked_out(existing) {
         tracing::warn!(
             "running as root, but {} belongs to uid {owner}, who cannot read the files that root creates \
              there; if the node will run as that user, as it does under systemd, run this command as that \
              user instead",
-            settings.node.data.display()
+            existing.display()
         );
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -215,9 +216,12 @@ fn check_requirements(
     assign_cpus(placement, settings.node.shard_cpus.as_ref())?;
     let size = NodeSize { placement, has_proxy: settings.node.has_proxy };
     // `--check` does not create the data directory, so it tests the one in which the node would.
-    let data = &settings.node.data;
-    let existing = data.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-    check_host(existing, arguments.io.unwrap_or(settings.io), size)
+    check_host(nearest_existing(&settings.node.data), arguments.io.unwrap_or(settings.io), size)
+}
+
+/// Returns the data directory, or the one in which it would be created.
+fn nearest_existing(data: &Path) -> &Path {
+    data.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."))
 }
 
 /// Returns each cell's memory quota in bytes. Logs it, and warns if it cannot fit.

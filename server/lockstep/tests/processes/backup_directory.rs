@@ -278,6 +278,7 @@ fn root_leaves_no_files_that_the_service_cannot_read() {
     let stderr = serve.args(["serve", "--check", "--config", "node-1.toml"]).output().unwrap().stderr;
     let stderr = String::from_utf8_lossy(&stderr);
     assert!(stderr.contains("belong to uid 65534") && !stderr.contains("damaged"), "{stderr}");
+    assert!(stderr.contains("chown -R"), "{stderr}");
 
     cluster.wipe();
     std::fs::create_dir(cli.path("data-1")).unwrap();
@@ -285,9 +286,12 @@ fn root_leaves_no_files_that_the_service_cannot_read() {
     cli.fails("restore --config node-1.toml --epoch 1 --grace 0s backups", 70, "belongs to uid 65534");
 
     // `serve` only warns, because a container may always run as root.
-    let node = cli.spawn("serve --config node-1.toml");
-    let log = await_stderr(&node, "the data directory is empty");
-    assert!(log.contains("running as root") && log.contains("belongs to uid 65534"), "{log}");
+    for data in ["data-1", "data-1/new"] {
+        cli.write("edited.toml", &cli.read("node-1.toml").replacen("data-1", data, 1));
+        let node = cli.spawn("serve --config edited.toml");
+        let log = await_stderr(&node, "the data directory is empty");
+        assert!(log.contains("running as root") && log.contains("belongs to uid 65534"), "{log}");
+    }
 }
 
 /// systemd's sandbox consists of such mounts.
