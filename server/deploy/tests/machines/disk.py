@@ -30,10 +30,13 @@ class Disk:
         # The unflushed blocks, by offset.
         self.cache = {}
         self.ignores_flushes = False
+        # While this is set, no flush completes.
+        self.is_losing_power = False
         self.thread = ThreadPoolExecutor(1)
 
     def power_on(self):
         """Returns the client's end of a connection."""
+        self.is_losing_power = False
         server, client = socket.socketpair()
         self.serving = self.thread.submit(self.serve, server)
         return client
@@ -69,6 +72,8 @@ class Disk:
                         self.cache[offset] = receive(stream, BLOCK)
                 else:
                     assert command == FLUSH, command
+                    if self.is_losing_power:
+                        continue
                     self.flush()
                 connection.sendall(reply)
 

@@ -2,6 +2,7 @@
 
 import shlex
 import subprocess
+import time
 from pathlib import Path
 
 from disk import BLOCK, Disk
@@ -88,6 +89,11 @@ def boot(guests):
 
 
 def cut_power(guests):
+    for guest in guests:
+        guest.disk.is_losing_power = True
+    wait("a disk has unflushed writes", lambda: any(guest.disk.cache for guest in guests))
+    # A node that does not wait for its flushes would acknowledge those writes now.
+    time.sleep(2)
     for guest in guests:
         guest.process.kill()
     for guest in guests:

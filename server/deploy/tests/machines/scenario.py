@@ -14,6 +14,8 @@ from shell import documented, run, wait
 
 INIT = documented("setup.md", "export LOCKSTEP_TLS_CA")
 EXPORTS = "".join(line for line in INIT.splitlines(keepends=True) if line.startswith("export "))
+# The guide's timing for oversubscribed hosts.
+TIMING = "[timing]\nheartbeat_ms = 100\nelection_ms_min = 1000\nelection_ms_max = 2000\n"
 APT = "DEBIAN_FRONTEND=noninteractive apt-get --yes"
 
 
@@ -23,7 +25,9 @@ def operator(command, code=0):
 
 
 def await_health():
-    wait("the cluster is healthy", lambda: operator("lockstep health", None).startswith("healthy: all 8 cells"), 600)
+    """Repeats the guide's verification, which a slow guest can fail."""
+    verify = documented("setup.md", "lockstep health") + "echo verified"
+    wait("the cluster is healthy, and grants a lock", lambda: operator(verify, None).endswith("verified\n"), 600)
 
 
 def install(guest):
@@ -51,7 +55,7 @@ def install(guest):
 def set_up(guests):
     run(documented("tls.md", "lockstep cert ca prod\nfor"))
     run("mkdir shared/files && cp lockstep_*.deb certs/ca.crt certs/db* shared/files")
-    Path("shared/files/lockstep.toml").write_text(documented("setup.md", 'data = "/var/lib', "toml"))
+    Path("shared/files/lockstep.toml").write_text(documented("setup.md", 'data = "/var/lib', "toml") + TIMING)
     Path("shared/files/override.conf").write_text(documented("deploy.md", "[Unit]", "ini"))
     boot(guests)
     list(ThreadPoolExecutor().map(install, guests))
@@ -60,7 +64,6 @@ def set_up(guests):
 def initialize(guests):
     run(INIT)
     await_health()
-    operator(documented("setup.md", "lockstep health"))
     for guest in guests:
         # The sandbox must not force the fallback to epoll.
         assert "[io_uring]" in guest.run(f"ls -l /proc/{guest.property('MainPID')}/fd")
@@ -98,14 +101,19 @@ def reboot(guest):
 
 def reinstall(guest):
     pid = guest.property("MainPID")
-    output = guest.run(f"{APT} reinstall /mnt/backups/files/lockstep_*.deb && sync")
+    # Looking for a newer kernel or microcode only takes time.
+    output = guest.run(f"""
+        echo '$nrconf{{kernelhints}} = $nrconf{{ucodehints}} = 0;' > /etc/needrestart/conf.d/quick.conf
+        {APT} reinstall /mnt/backups/files/lockstep_*.deb
+        sync
+    """)
     assert guest.property("MainPID") == pid, f"the node was restarted:\n{output}"
     assert "systemctl restart lockstep.service" in output, f"needrestart did not notice the new binary:\n{output}"
     print("ok: reinstalling the package does not restart the node", flush=True)
 
 
 def maintain(guests):
-    command = EXPORTS + "exec lockstep lock /ls/demo/held --ttl 30s -- sh -c 'touch held && cat'"
+    command = EXPORTS + "exec lockstep lock /ls/demo/held --ttl 30s --timeout 2m -- sh -c 'touch held && cat'"
     holder = subprocess.Popen(["bash", "-c", command], stdin=subprocess.PIPE)
     wait("the holder has its lock", Path("held").exists)
     reboot(guests[0])
