@@ -37,8 +37,8 @@ pub(crate) fn drive<T: Target>(
         format!("-lifetime={:?}", OPEN_TIMEOUT + measured),
     ]);
     command.args((0..workload.clients()).map(|client| workload.lock(client)));
-    let mut clients = Clients { process: Process::spawn(command), bytes_read: 0 };
-    ensure!(clients.read_line()? == "ready", "the Go clients did not start");
+    let mut clients = Clients::new(Process::spawn(command));
+    ensure!(clients.read_line(OPEN_TIMEOUT)? == "ready", "the Go clients did not start");
 
     let processes = servers.processes();
     std::thread::sleep(WARM_UP);
@@ -47,28 +47,33 @@ pub(crate) fn drive<T: Target>(
     clients.sample(&processes)?.since(&from)
 }
 
-struct Clients {
-    process: Process,
+/// A Go program that reports in lines on its standard output.
+pub(crate) struct Clients {
+    pub(crate) process: Process,
     /// The length of the output that has been parsed.
     bytes_read: usize,
 }
 
 impl Clients {
+    pub(crate) fn new(process: Process) -> Clients {
+        Clients { process, bytes_read: 0 }
+    }
+
     fn sample(&mut self, servers: &[u32]) -> anyhow::Result<Sample> {
         self.process.signal(Signal::USR1);
-        let totals: Totals = serde_json::from_str(&self.read_line()?)?;
+        let totals: Totals = serde_json::from_str(&self.read_line(OPEN_TIMEOUT)?)?;
         Sample::now(totals, cpu_time(self.process.id())?, servers)
     }
 
-    fn read_line(&mut self) -> anyhow::Result<String> {
-        let deadline = Instant::now() + OPEN_TIMEOUT;
+    pub(crate) fn read_line(&mut self, timeout: Duration) -> anyhow::Result<String> {
+        let deadline = Instant::now() + timeout;
         loop {
             if let Some((line, _)) = self.process.stdout()[self.bytes_read..].split_once('\n') {
                 self.bytes_read += line.len() + 1;
                 return Ok(line.to_owned());
             }
             ensure!(self.process.is_running(), "the Go clients failed: {}", self.process.stderr());
-            ensure!(Instant::now() < deadline, "the Go clients did not respond within {OPEN_TIMEOUT:?}");
+            ensure!(Instant::now() < deadline, "the Go clients did not respond within {timeout:?}");
             std::thread::sleep(POLL_INTERVAL);
         }
     }

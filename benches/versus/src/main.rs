@@ -13,6 +13,7 @@
 mod chart;
 mod cpu;
 mod failover;
+mod fleet;
 mod go;
 mod load;
 mod program;
@@ -103,6 +104,9 @@ enum Scenario {
     /// Compare Lockstep with etcd in a reconnect storm, on nodes with capped CPU (needs Go, and root or
     /// --cgroup)
     Storm(storm::Options),
+    /// Compare the CPU time that Lockstep and etcd need for many Go clients, each with one lock and its own
+    /// TLS connections (needs Go)
+    Fleet(fleet::Options),
 }
 
 impl Arguments {
@@ -140,8 +144,10 @@ fn main() -> ExitCode {
 /// Runs all measurements. Returns `false` if any failed.
 fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     cleanup::install_signal_handler();
-    if let Some(Scenario::Storm(options)) = &arguments.scenario {
-        return run_storm(arguments, options).map(|()| true);
+    match &arguments.scenario {
+        Some(Scenario::Storm(options)) => return run_storm(arguments, options).map(|()| true),
+        Some(Scenario::Fleet(options)) => return run_fleet(arguments, options).map(|()| true),
+        None => {}
     }
     let is_included = |system: &System| !arguments.without.contains(system);
     let systems: Vec<System> = System::value_variants().iter().copied().filter(is_included).collect();
@@ -207,6 +213,12 @@ fn run_storm(arguments: &Arguments, options: &storm::Options) -> anyhow::Result<
         std::fs::write(path, report.figure()).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(())
+}
+
+fn run_fleet(arguments: &Arguments, options: &fleet::Options) -> anyhow::Result<()> {
+    let data = arguments.data()?;
+    let programs = find_programs(arguments, &[System::Etcd, System::Lockstep])?;
+    arguments.print(&fleet::run(options, &programs[&System::Etcd], &programs[&System::Lockstep], &data)?)
 }
 
 fn find_programs(arguments: &Arguments, systems: &[System]) -> anyhow::Result<HashMap<System, Program>> {

@@ -104,6 +104,18 @@ fn small_storm_costs_neither_system_a_lock() {
 }
 
 #[test]
+fn small_fleet_is_measured_in_every_setup() {
+    let report = report("fleet --clients 200 --seconds 5 --rounds 1");
+    let rounds = report["rounds"].as_array().expect("a list");
+    let setups: Vec<_> = rounds.iter().map(|round| &round["setup"]).collect();
+    assert_eq!(setups, ["lockstep", "etcd_spread", "etcd_leader"]);
+    for cost in rounds.iter().flat_map(|round| [&round["servers"], &round["clients"]]) {
+        assert!(cost["holding_us"].as_f64() > Some(0.0), "{report:#}");
+        assert!(cost["replacing_us"].as_f64() > Some(0.0), "{report:#}");
+    }
+}
+
+#[test]
 fn interrupt_stops_servers_and_removes_files() {
     let data = directory();
     let mut process = versus(

@@ -7,7 +7,6 @@ package main
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -24,13 +23,11 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
+	"versus/internal/mtls"
 )
 
 var (
 	endpoints = flag.String("endpoints", "", "comma-separated URLs; each client gets one")
-	caFile    = flag.String("ca", "", "the CA's certificate")
-	certFile  = flag.String("cert", "", "the clients' certificate")
-	keyFile   = flag.String("key", "", "the clients' private key")
 	count     = flag.Int("clients", 400, "the number of clients")
 	ttl       = flag.Duration("ttl", 12*time.Second, "the TTL of each lease")
 	delay     = flag.Duration("delay", time.Second, "the time from the signal to the storm")
@@ -153,24 +150,6 @@ func (c *client) isLost() bool {
 	}
 }
 
-func loadTLS() (*tls.Config, error) {
-	cert, err := tls.LoadX509KeyPair(*certFile, *keyFile)
-	if err != nil {
-		return nil, err
-	}
-	ca, err := os.ReadFile(*caFile)
-	if err != nil {
-		return nil, err
-	}
-	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM(ca) {
-		return nil, fmt.Errorf("%s has no certificate", *caFile)
-	}
-	// Go's default, a post-quantum hybrid, would make etcd's handshakes more expensive than Lockstep's.
-	curves := []tls.CurveID{tls.X25519}
-	return &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{cert}, CurvePreferences: curves}, nil
-}
-
 // openAll spreads the opens over one keep-alive interval, to even out the load.
 func openAll(config *tls.Config) []*client {
 	urls := strings.Split(*endpoints, ",")
@@ -211,7 +190,7 @@ func main() {
 	flag.Parse()
 	start := make(chan os.Signal, 1)
 	signal.Notify(start, syscall.SIGUSR1)
-	config, err := loadTLS()
+	config, err := mtls.Load()
 	if err != nil {
 		log.Fatal(err)
 	}

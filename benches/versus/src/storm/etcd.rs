@@ -11,8 +11,7 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use super::{DELAY, Options, Outcome, TTL, WINDOW};
-use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd};
-use crate::system::{System, directory};
+use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd, Tls, issue_certificates};
 
 /// As many as the load generator starts for Lockstep.
 const MEMBERS: usize = 5;
@@ -51,7 +50,6 @@ pub(super) struct Bench<'b> {
 }
 
 impl<'b> Bench<'b> {
-    /// Issues certificates with `lockstep`, so that both systems verify the same kind.
     pub(super) fn new(
         options: &'b Options,
         etcd: &'b Path,
@@ -59,17 +57,7 @@ impl<'b> Bench<'b> {
         lockstep: &Path,
         data: &Path,
     ) -> anyhow::Result<Bench<'b>> {
-        let directory = directory(data, System::Etcd)?;
-        for words in ["ca local", "node member --host 127.0.0.1", "client client"] {
-            let mut command = Command::new(lockstep);
-            let output =
-                command.arg("cert").args(words.split(' ')).arg("--dir").arg(directory.path()).output()?;
-            ensure!(
-                output.status.success(),
-                "cannot issue a certificate: {}",
-                String::from_utf8_lossy(&output.stderr)
-            );
-        }
+        let directory = issue_certificates(lockstep, data)?;
         Ok(Bench { options, etcd, etcd_storm, directory })
     }
 
@@ -86,7 +74,7 @@ impl<'b> Bench<'b> {
             directory,
             MEMBERS,
             ELECTION_MS_DEFAULT,
-            Some(directory),
+            Some(Tls { certs: directory, includes_peers: false }),
         ))?;
         let members = || caps.iter().zip(etcd.members.iter().map(Process::id));
         members().try_for_each(|(cap, member)| cap.attach(member))?;

@@ -37,6 +37,14 @@ pub(crate) const ELECTION_MS_DEFAULT: u64 = 1_000;
 const HEARTBEATS_PER_ELECTION: u64 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(2);
 
+#[derive(Clone, Copy)]
+pub(crate) struct Tls<'t> {
+    /// The result of [`issue_certificates`].
+    pub(crate) certs: &'t Path,
+    /// Plaintext between the members favors etcd, whose followers forward every keep-alive to the leader.
+    pub(crate) includes_peers: bool,
+}
+
 pub(crate) struct Etcd {
     /// Declared first, so that the processes stop before the directory is removed.
     pub(crate) members: Vec<Process>,
@@ -60,21 +68,19 @@ impl Etcd {
         Etcd::start_with(program, parent_dir, count, election_ms, None).await
     }
 
-    /// With `certs`, a directory that has `ca.crt`, `member.crt` and `member.key`, the members require mutual
-    /// TLS on a second client port. Peers stay in plaintext, in etcd's favor: followers forward every
-    /// keep-alive to the leader.
+    /// With `tls`, the members require mutual TLS on a second client port.
     pub(crate) async fn start_with(
         program: &Path,
         parent_dir: &Path,
         count: usize,
         election_ms: u64,
-        certs: Option<&Path>,
+        tls: Option<Tls<'_>>,
     ) -> anyhow::Result<Etcd> {
         let directory = directory(parent_dir, System::Etcd)?;
         let new_urls = |scheme| Vec::from_iter((0..count).map(|_| format!("{scheme}://{}", free_port())));
         let urls = new_urls("http");
-        let tls_urls = if certs.is_some() { new_urls("https") } else { Vec::new() };
-        let peers = new_urls("http");
+        let tls_urls = if tls.is_some() { new_urls("https") } else { Vec::new() };
+        let peers = new_urls(if tls.is_some_and(|tls| tls.includes_peers) { "https" } else { "http" });
         let names = Vec::from_iter((1..=count).map(|number| format!("member-{number}")));
         let cluster: Vec<String> =
             names.iter().zip(&peers).map(|(name, peer)| format!("{name}={peer}")).collect();
@@ -93,9 +99,9 @@ impl Etcd {
                 }
             }
             command.args(["--name", name]).arg("--data-dir").arg(directory.path().join(name));
-            if let Some(certs) = certs {
+            if let Some(tls) = tls {
                 client = format!("{client},{}", tls_urls[index]);
-                require_tls(&mut command, certs);
+                require_tls(&mut command, tls);
             }
             command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
@@ -110,12 +116,29 @@ impl Etcd {
     }
 }
 
-fn require_tls(command: &mut Command, certs: &Path) {
-    command.arg("--client-cert-auth");
-    for (flag, file) in
-        [("--trusted-ca-file", "ca.crt"), ("--cert-file", "member.crt"), ("--key-file", "member.key")]
-    {
-        command.arg(flag).arg(certs.join(file));
+/// Returns a new directory in `data` with the certificates `ca`, `member` and `client`. `lockstep` issues
+/// them, so that both systems verify the same kind.
+pub(crate) fn issue_certificates(lockstep: &Path, data: &Path) -> anyhow::Result<TempDir> {
+    let directory = directory(data, System::Etcd)?;
+    for words in ["ca local", "node member --host 127.0.0.1", "client client"] {
+        let mut command = Command::new(lockstep);
+        let output =
+            command.arg("cert").args(words.split(' ')).arg("--dir").arg(directory.path()).output()?;
+        ensure!(
+            output.status.success(),
+            "cannot issue a certificate: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    }
+    Ok(directory)
+}
+
+fn require_tls(command: &mut Command, tls: Tls<'_>) {
+    for prefix in ["--"].into_iter().chain(tls.includes_peers.then_some("--peer-")) {
+        command.arg(format!("{prefix}client-cert-auth"));
+        command.arg(format!("{prefix}trusted-ca-file")).arg(tls.certs.join("ca.crt"));
+        command.arg(format!("{prefix}cert-file")).arg(tls.certs.join("member.crt"));
+        command.arg(format!("{prefix}key-file")).arg(tls.certs.join("member.key"));
     }
     // Without a separate HTTP port, etcd serves gRPC over TLS through Go's slower HTTP server, and warns
     // about it.

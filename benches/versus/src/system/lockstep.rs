@@ -32,7 +32,7 @@ const KEEP_ALIVE_GAP_MIN: Duration = KEEP_ALIVE_INTERVAL.saturating_sub(Duration
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) struct Lockstep {
-    pub(super) cluster: Cluster,
+    pub(crate) cluster: Cluster,
     prefer_leader: bool,
     /// The member of the next connection. A random one would make a lone client's result depend on luck.
     next_member: AtomicUsize,
@@ -46,17 +46,34 @@ impl Lockstep {
         parent_dir: &Path,
         nodes: usize,
     ) -> anyhow::Result<Lockstep> {
+        Ok(Lockstep::launch(system, Lockstep::format(program, parent_dir, nodes)?))
+    }
+
+    /// Like [`Lockstep::start`], with mutual TLS on all ports.
+    pub(crate) fn start_with_tls(
+        program: &Path,
+        parent_dir: &Path,
+        nodes: usize,
+    ) -> anyhow::Result<Lockstep> {
+        let mut cluster = Lockstep::format(program, parent_dir, nodes)?;
+        cluster.enable_tls("");
+        Ok(Lockstep::launch(System::Lockstep, cluster))
+    }
+
+    fn format(program: &Path, parent_dir: &Path, nodes: usize) -> anyhow::Result<Cluster> {
         lockstep_local::use_program(program.to_owned());
         let addresses: Vec<_> = (0..nodes).map(|_| (free_port(), free_port())).collect();
         let directory = directory(parent_dir, System::Lockstep)?;
-        let mut cluster =
-            Cluster::format_at(directory, &addresses, layout(CELLS, SHARDS), SEGMENT_MIB, CONFIG);
+        Ok(Cluster::format_at(directory, &addresses, layout(CELLS, SHARDS), SEGMENT_MIB, CONFIG))
+    }
+
+    fn launch(system: System, mut cluster: Cluster) -> Lockstep {
         cluster.start_all();
         for cell in 0..CELLS {
             cluster.leader(CellId(cell));
         }
         let next_member = AtomicUsize::new(cluster.leader(cell_of(NAMESPACE, CELLS)) + 1);
-        Ok(Lockstep { cluster, prefer_leader: system == System::Direct, next_member })
+        Lockstep { cluster, prefer_leader: system == System::Direct, next_member }
     }
 }
 
