@@ -93,6 +93,12 @@ impl Cost {
     }
 }
 
+impl fmt::Display for Cost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.0} µs per third of a TTL, {:.0} µs per new client", self.holding_us, self.replacing_us)
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct Round {
     setup: Setup,
@@ -125,7 +131,9 @@ pub(crate) fn run(
                 Setup::Lockstep => bench.measure_lockstep(),
                 Setup::EtcdSpread | Setup::EtcdLeader => bench.measure_etcd(setup),
             };
-            rounds.push(round.context(setup.title())?);
+            let round = round.context(setup.title())?;
+            eprintln!("  servers: {}; library: {}", round.servers, round.clients);
+            rounds.push(round);
         }
         order.rotate_left(1);
     }

@@ -77,23 +77,23 @@ func roll(holders []holder, hold holdFunc, config *tls.Config) {
 		rolling.Go(func() {
 			time.Sleep(*rollout * time.Duration(index) / time.Duration(len(holders)))
 			if old.held != nil {
-				check(context.Cause(old.held))
-				check(old.exit())
+				check(index, "keep", context.Cause(old.held))
+				check(index, "release", old.exit())
 			}
 			next, err := hold(addresses[index%len(addresses)], fmt.Sprintf("/ls/fleet/%d", index), config.Clone())
-			check(err)
+			check(index, "acquire", err)
 			holders[index] = next
 		})
 	}
 	rolling.Wait()
-	for _, current := range holders {
-		check(context.Cause(current.held))
+	for index, current := range holders {
+		check(index, "keep", context.Cause(current.held))
 	}
 }
 
-func check(err error) {
+func check(client int, action string, err error) {
 	if err != nil {
-		log.Fatalf("a client did not get, keep or release its lock: %v", err)
+		log.Fatalf("client %d did not %s its lock: %v", client, action, err)
 	}
 }
 
