@@ -3,6 +3,8 @@
 //! This requires Linux, because it tracks the processes with `/proc` and a subreaper.
 
 pub(crate) mod child;
+pub(crate) mod daemons;
+pub(crate) mod group;
 pub(crate) mod process_tree;
 pub(crate) mod reexec;
 pub(crate) mod signals;

@@ -73,6 +73,18 @@ pub(crate) async fn report_wait(client: &Client, name: &str) {
             lock.waiters_total.saturating_sub(1),
         ));
     }
+    report_nesting(name);
+}
+
+/// Reports if this process was started under the lock that it cannot get.
+pub(crate) fn report_nesting(name: &str) {
+    let numbered = (1..).map_while(|number| std::env::var(format!("LOCKSTEP_LOCK_{number}")).ok());
+    if std::env::var("LOCKSTEP_LOCK").into_iter().chain(numbered).any(|outer| outer == name) {
+        print_stderr(&format!(
+            "this process was started under {name}, so it may be blocked by its own parent; locks are not \
+             reentrant"
+        ));
+    }
 }
 
 fn wait_notice(name: &str, obstacle: Option<&str>, other_waiters: u32) -> String {

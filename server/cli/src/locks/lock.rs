@@ -19,7 +19,7 @@ use lockstep_wire::Status;
 use rustix::process::Signal;
 use tokio::sync::OnceCell;
 
-use super::acquire::{AcquireArgs, NOTICE_DELAY, report_wait};
+use super::acquire::{AcquireArgs, NOTICE_DELAY, report_nesting, report_wait};
 use super::outage;
 use crate::connection::ClusterArgs;
 use crate::exit;
@@ -48,9 +48,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// LOCKSTEP_SLOT. Pass LOCKSTEP_FENCE to the protected resource. LOCKSTEP_SLOT is the 0-based semaphore slot;
 /// the resource should track one fence per slot.
 ///
-/// The lock is held until the command and all its descendants exit. If the lease cannot be renewed, or this
-/// process is killed or stopped, they receive SIGTERM and then SIGKILL before the lease expires. The signals
-/// INT, TERM, HUP, QUIT, USR1, USR2 and ALRM are forwarded.
+/// The lock is held until the command and all its descendants exit, except for daemons. If the lease cannot be
+/// renewed, or this process is killed or stopped, they receive SIGTERM and then SIGKILL before the lease
+/// expires.
+///
+/// The signals TERM, HUP, USR1, USR2 and ALRM are forwarded to the command, and INT and QUIT to its process
+/// group. Once it exits after INT, QUIT or TERM, or dies of one of those or HUP, its remaining processes
+/// receive SIGTERM. Orphans in other sessions receive SIGKILL one TTL later.
 ///
 /// The command is also stopped before --max-hold. After `lockstep revoke` without --force, it receives
 /// SIGTERM, and the lock stays held until it exits.
@@ -59,9 +63,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// avoid deadlock. LOCKSTEP_FENCE_1, LOCKSTEP_FENCE_2 and so on follow argument order, and the unnumbered
 /// variables describe the first lock.
 ///
-/// A process can outlive the lock if it starts its own session (setsid, daemons), if it cannot be signalled
-/// (setuid), if lockstep and its supervisor are both killed or stopped (the kernel's OOM killer can take
-/// both), or if the machine pauses. Only fencing protects the resource in those cases.
+/// Work can outlive the lock if it does not descend from the command (ssh, podman run), if it is a daemon (an
+/// orphan in its own session), if it cannot be signalled (sudo), if lockstep and its supervisor are both killed
+/// or stopped (the kernel's OOM killer can take both), or if the machine pauses. Only fencing protects the
+/// resource in those cases.
 ///
 /// Exits with the command's exit code, or 128+N if signal N killed it. Other exit codes: 69 cluster
 /// unreachable; 70 request rejected or outcome unknown; 74 cluster out of disk space;
@@ -98,6 +103,8 @@ pub struct LockArgs {
 pub struct ElectArgs {
     /// Campaign again after losing leadership or after an outage, until SIGINT, SIGTERM or SIGQUIT.
     ///
+    /// While it waits, it ignores SIGUSR1, SIGUSR2 and SIGALRM, and also SIGHUP unless its terminal has closed.
+    ///
     /// Exits with 70 if a different cluster takes over the endpoints, because its fences may be lower, or if
     /// a term's fence is not above the previous one. Exits with 76 if it cannot confirm that the command has
     /// ended.
@@ -118,6 +125,7 @@ pub(crate) async fn elect(args: ElectArgs) -> Result<u8, Error> {
     }
     // Reuse the listener across terms so that no signal is missed between them.
     let mut signals = listen()?;
+    signals.is_standby = args.again;
     // Reuse the client too. It knows the current members, and rejects a different cluster, whose fences would
     // start over.
     let client = OnceCell::new();
@@ -203,7 +211,7 @@ async fn run_once(
     }
     let holds = tokio::select! {
         acquired = acquire_all(args, client) => acquired?,
-        signal = signals.next() => {
+        signal = signals.cancelled() => {
             // Dropping the acquire cancels it. Give the driver time to send the cancellation before exiting.
             tokio::time::sleep(CANCEL_TIMEOUT).await;
             if signal == Signal::INT {
@@ -226,6 +234,7 @@ async fn run_once(
         command: args.command.clone(),
         environment: environment(&args.names, &holds),
         margin: margin(holds[0].session().ttl().min(max_hold)),
+        ttl: holds[0].session().ttl(),
     };
     let mut is_interrupted = false;
     let mut outcome = match child::run(&task, &holds, signals).await {
@@ -399,6 +408,9 @@ async fn acquire_in_session(
         guard = granted => guard,
         never = report_wait_status(client, name, &session) => match never {},
     };
+    if wait < NOTICE_DELAY && matches!(guard, Err(Error::Busy { .. } | Error::TimedOut { .. })) {
+        report_nesting(name);
+    }
     if guard.is_err() {
         // Best effort: the empty session expires on its own.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;

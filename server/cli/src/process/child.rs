@@ -4,6 +4,7 @@
 //! this process dies. This process sends deadline updates, and releases the lock only after the supervisor
 //! reports that all of the command's processes have exited.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -17,14 +18,18 @@ use futures_util::FutureExt;
 use lockstep_client::clock::Time;
 use lockstep_client::{LossReason, clock};
 use rustix::net::sockopt::socket_peercred;
-use rustix::process::{Pid, Signal, getpid, kill_process};
+use rustix::process::{Pid, Signal, child_subreaper, getpid, kill_process};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::process_tree::{become_subreaper, is_shortage, kill_all, own_group};
+use super::daemons::{daemon_sessions, spared_notice};
+use super::process_tree::{
+    KILL_NOTICE_DELAY, KILL_TIMEOUT, ProcessTree, Spared, become_subreaper, is_shortage, kill_poll_interval,
+    own_group, proc_hides_processes, reap_children, survivor_notice,
+};
 use super::reexec::self_command;
 use super::signals::ForwardedSignals;
 use super::supervisor::{Report, Request};
@@ -58,6 +63,8 @@ pub(crate) struct Task {
     pub(crate) environment: Vec<(String, String)>,
     /// How long before the deadline to send SIGTERM.
     pub(crate) margin: Duration,
+    /// The session's TTL.
+    pub(crate) ttl: Duration,
 }
 
 /// How the command exited.
@@ -92,7 +99,7 @@ impl From<io::Error> for RunError {
     }
 }
 
-/// Runs a command under a lease until it and the rest of its process group have exited.
+/// Runs a command under a lease until all of its processes have exited.
 pub(crate) async fn run(
     task: &Task,
     lease: &impl Lease,
@@ -116,7 +123,7 @@ fn check_start(
     lease: &impl Lease,
     forwarded: &mut ForwardedSignals,
 ) -> Result<(), RunError> {
-    if let Some(signal) = forwarded.next().now_or_never() {
+    if let Some(signal) = forwarded.cancelled().now_or_never() {
         return Err(RunError::Cancelled(signal));
     }
     if clock::until(lease.safe_until()) <= margin {
@@ -149,7 +156,12 @@ async fn start(task: &Task) -> io::Result<(Child, UnixStream)> {
     // If the supervisor is killed, the command's processes are reparented to this process.
     become_subreaper();
     let mut command = self_command();
-    command.args(["supervise", &name, &task.margin.as_millis().to_string()]);
+    command.args([
+        "supervise",
+        &name,
+        &task.margin.as_millis().to_string(),
+        &task.ttl.as_millis().to_string(),
+    ]);
     command
         .args(Terminal::is_sole_foreground_process().then_some("--has-terminal"))
         .arg("--")
@@ -203,6 +215,9 @@ async fn monitor(
     let mut sent_deadline = Time(0);
     let mut is_lost = false;
     let mut group = 0;
+    // This process adopts the daemons of each command that has ended.
+    let earlier_daemons = daemon_sessions();
+    let mut daemons = BTreeSet::new();
     let mut wants_terminal = false;
     let mut terminal = None;
     let mut has_yielded = false;
@@ -225,7 +240,7 @@ async fn monitor(
         }
         if !has_yielded && lease.is_release_requested() {
             has_yielded = true;
-            request(&mut requests, Request::Forward(Signal::TERM.as_raw())).await;
+            request(&mut requests, Request::Yield).await;
             print_stderr(
                 "an operator or a namespace move has requested the lock's release; \
                  sending SIGTERM to the command",
@@ -235,6 +250,7 @@ async fn monitor(
             report = reports.next_line() => match report.ok().flatten().as_deref().and_then(Report::parse) {
                 Some(Report::Message(message)) => print_stderr(&message),
                 Some(Report::Started(id)) => group = id,
+                Some(Report::Daemons(sessions)) => daemons = sessions,
                 Some(Report::WantsTerminal) => wants_terminal = true,
                 Some(Report::Failed(errno)) => return Err(io::Error::from_raw_os_error(errno).into()),
                 Some(Report::TooLate) => return Err(RunError::TooLate),
@@ -259,7 +275,8 @@ async fn monitor(
                     return Ok(Outcome { code, is_interrupted, is_stopped, has_yielded });
                 }
                 None => {
-                    if !kill_all(group).await {
+                    let spared = &earlier_daemons | &daemons;
+                    if !kill_all(group, supervisor, spared).await {
                         print_stderr(
                             "supervisor process exited unexpectedly; \
                              cannot confirm that SIGKILL has ended the command",
@@ -288,6 +305,30 @@ async fn monitor(
             () = tokio::time::sleep(POLL_INTERVAL.min(margin / 4)) => {}
         }
     }
+}
+
+/// Kills a command's processes after its supervisor has died, except for the daemons in the `spared` sessions.
+/// Returns whether their end is confirmed.
+async fn kill_all(group: i32, supervisor: Pid, spared: BTreeSet<i32>) -> bool {
+    let is_subreaper = child_subreaper().is_ok_and(|reaper| reaper.is_some());
+    let tree = ProcessTree { group, is_subreaper, spared: Spared::Daemons(spared.clone()) };
+    let start = Instant::now();
+    let mut is_reported = false;
+    while start.elapsed() < KILL_TIMEOUT {
+        tree.kill();
+        tokio::time::sleep(kill_poll_interval(start.elapsed())).await;
+        reap_children(supervisor);
+        let survivors = tree.remaining();
+        if survivors.is_empty() && !(proc_hides_processes() && tree.has_hidden_members()) {
+            spared_notice(&spared).inspect(|notice| print_stderr(notice));
+            return true;
+        }
+        if !is_reported && start.elapsed() > KILL_NOTICE_DELAY {
+            is_reported = true;
+            print_stderr(&survivor_notice(&survivors));
+        }
+    }
+    false
 }
 
 /// Ignores write errors: a dead supervisor is detected as EOF on the read side.
@@ -443,6 +484,10 @@ mod tests {
         Task { command, margin: Duration::from_millis(margin_ms) }
     }
 
+    fn options(margin: Duration) -> SupervisorOptions {
+        SupervisorOptions { margin, ..SupervisorOptions::default() }
+    }
+
     /// Runs the supervisor in-process.
     async fn run(
         Task { command, margin }: Task,
@@ -452,7 +497,7 @@ mod tests {
         let (local, remote) = UnixStream::pair()?;
         let (outcome, supervised) = tokio::join!(
             monitor(local, margin, lease, forwarded),
-            supervise(remote, command, margin, SupervisorOptions::default())
+            supervise(remote, command, options(margin))
         );
         supervised?;
         outcome
@@ -587,8 +632,7 @@ mod tests {
             drop(local);
             until
         };
-        let (supervised, until) =
-            tokio::join!(supervise(remote, command, margin, SupervisorOptions::default()), leave);
+        let (supervised, until) = tokio::join!(supervise(remote, command, options(margin)), leave);
         supervised.unwrap();
         assert!(got_term.exists(), "SIGTERM was not delivered");
         assert_last_write_by(&activity, until, 50);
@@ -613,7 +657,7 @@ mod tests {
             let (mut local, remote) = UnixStream::pair().unwrap();
             local.write_all(first.to_string().as_bytes()).await.unwrap();
             let Task { command, margin } = shell("true", 1_000);
-            supervise(remote, command, margin, SupervisorOptions::default()).await.unwrap();
+            supervise(remote, command, options(margin)).await.unwrap();
             let line = BufReader::new(local).lines().next_line().await.unwrap();
             assert_eq!(line.as_deref().and_then(Report::parse), Some(Report::TooLate), "{first:?}");
         }

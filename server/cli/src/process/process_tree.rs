@@ -1,38 +1,59 @@
 //! Finds and kills a command's processes using `/proc`.
-//!
-//! Only the command's process group, its descendants in this session and the groups that they created are
-//! signalled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use procfs::{ProcError, process as proc};
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, child_subreaper, getpid, kill_process, kill_process_group, set_child_subreaper,
+    Pid, Signal, WaitId, WaitIdOptions, getpid, getsid, kill_process, kill_process_group,
+    set_child_subreaper, test_kill_process_group, waitid,
 };
+
+use crate::output::escape;
 
 /// Polling interval while waiting for processes to exit.
 pub(crate) const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A process that survives SIGKILL for this long is considered unkillable.
-pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a process may survive SIGKILL before the user is notified.
+pub(crate) const KILL_NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// A process that survives SIGKILL for this long is considered unkillable. Freeing a large address space
+/// alone takes many seconds.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of consecutive scans for newly forked processes.
 const SCANS_MAX: u32 = 20;
+/// Maximum number of processes that a message names.
+const NAMES_MAX: usize = 5;
 
-/// A command's processes: its process group and, if this process is a subreaper, all descendants in the same
-/// session.
-#[derive(Clone, Copy)]
+/// A command's processes: its process group and, if this process is a subreaper, its descendants.
 pub(crate) struct ProcessTree {
     pub(crate) group: i32,
     pub(crate) is_subreaper: bool,
+    pub(crate) spared: Spared,
+}
+
+/// The descendants that do not belong to a [`ProcessTree`]. Those in this process's session always do.
+pub(crate) enum Spared {
+    /// All in other sessions, because a command that exits by itself may leave daemons.
+    OtherSessions,
+    /// The daemons in these sessions, and their descendants. This applies once a stop has begun.
+    Daemons(BTreeSet<i32>),
+}
+
+impl Spared {
+    fn contains(&self, session: i32) -> bool {
+        match self {
+            Spared::OtherSessions => true,
+            Spared::Daemons(sessions) => sessions.contains(&session),
+        }
+    }
 }
 
 impl ProcessTree {
     /// Returns the live entries of `processes` that belong to the tree.
-    pub(crate) fn members(self, processes: &[(Process, ProcessStat)]) -> Vec<(Process, ProcessStat)> {
-        let own_pid = getpid().as_raw_nonzero().get();
+    pub(crate) fn members(&self, processes: &[(Process, ProcessStat)]) -> Vec<(Process, ProcessStat)> {
+        let own_pid = own_pid();
         let mut children: BTreeMap<i32, Vec<&(Process, ProcessStat)>> = BTreeMap::new();
         if self.is_subreaper {
             for process @ (_, stat) in processes {
@@ -41,16 +62,18 @@ impl ProcessTree {
         }
         let session =
             processes.iter().find(|(process, _)| process.pid == own_pid).map(|(_, stat)| stat.session);
-        let mut descendants = BTreeSet::new();
+        let mut descendants = BTreeSet::from([own_pid]);
         let mut parents = vec![own_pid];
         while let Some(parent) = parents.pop() {
             for (child, stat) in children.remove(&parent).into_iter().flatten() {
                 parents.push(child.pid);
-                if Some(stat.session) == session {
+                let is_spared = !descendants.contains(&parent) || self.spared.contains(stat.session);
+                if Some(stat.session) == session || !is_spared {
                     descendants.insert(child.pid);
                 }
             }
         }
+        descendants.remove(&own_pid);
         let is_member = |(process, stat): &&(Process, ProcessStat)| {
             // Kernel threads and groups created outside the PID namespace report group 0.
             let in_group = self.group > 0 && stat.group == self.group;
@@ -59,44 +82,74 @@ impl ProcessTree {
         processes.iter().filter(is_member).cloned().collect()
     }
 
-    /// Kills every process in the tree and returns whether a scan has confirmed that none remain.
-    pub(crate) fn kill(self) -> bool {
+    /// Returns the live processes. The result is empty only if a scan has confirmed that none remain.
+    pub(crate) fn remaining(&self) -> Vec<Process> {
+        let Some(processes) = scan() else {
+            return vec![Process { pid: self.group, name: Some("the group of the command".to_owned()) }];
+        };
+        let members = self.members(&processes);
+        if !members.is_empty() {
+            return members.into_iter().map(|(member, _)| member).collect();
+        }
+        // A scan misses hidden processes, and if it races with a fork, it can miss both parent and child.
+        // Each of those is a child of this process or descends from one.
+        let is_listed = |pid: &i32| *pid == self.group || processes.iter().any(|(it, _)| it.pid == *pid);
+        let missed = self.orphans().filter(|pid| !is_listed(pid));
+        missed.map(|pid| process(pid).map_or(Process { pid, name: None }, |(found, _)| found)).collect()
+    }
+
+    /// Returns whether the group has members that `/proc` hides (`hidepid`). Reap its leader first, because a
+    /// zombie counts as a member.
+    pub(crate) fn has_hidden_members(&self) -> bool {
+        Pid::from_raw(self.group).is_some_and(|group| test_kill_process_group(group) != Err(Errno::SRCH))
+    }
+
+    /// Sends SIGKILL to every process in the tree.
+    pub(crate) fn kill(&self) {
         // This comes first, because it works without `/proc`.
         let _ = Pid::from_raw(self.group).map(|group| kill_process_group(group, Signal::KILL));
+        let mut killed = BTreeSet::new();
         for _ in 0..SCANS_MAX {
-            if self.is_subreaper {
-                kill_orphans();
+            self.kill_orphans();
+            let mut new = self.remaining();
+            new.retain(|member| killed.insert(member.pid));
+            if new.is_empty() {
+                return;
             }
-            let before = children();
-            let Some(processes) = scan() else { return false };
-            let members = self.members(&processes);
-            if members.is_empty() && self.new_child(&before).is_none() {
-                return true;
-            }
-            members.iter().for_each(|(member, _)| kill_with_group(member.pid));
+            new.iter().for_each(|member| kill_with_group(member.pid));
         }
-        false
     }
 
-    /// Returns a child that is not in `before`. A `/proc` scan that races with a fork can miss both parent
-    /// and child.
-    pub(crate) fn new_child(self, before: &[i32]) -> Option<i32> {
-        let is_new = |child: &i32| !before.contains(child);
-        let session = own_stat().map(|own| own.session);
-        children().into_iter().filter(is_new).find(|child| self.is_subreaper && session_of(*child) == session)
+    /// A process that forks and exits in a loop evades a scan of `/proc`, but each generation becomes a child
+    /// of this process.
+    fn kill_orphans(&self) {
+        let mut killed = BTreeSet::new();
+        for _ in 0..SCANS_MAX {
+            self.orphans().filter(|orphan| killed.insert(*orphan)).for_each(kill_with_group);
+        }
     }
-}
 
-/// Kills this process's children in its session.
-///
-/// A process that forks and exits in a loop evades a scan of `/proc`, but each generation becomes a child of
-/// this process. The newest goes first, because the zombies of earlier ones would give it time to fork again.
-fn kill_orphans() {
-    let session = own_stat().map(|own| own.session);
-    let mut seen = BTreeSet::new();
-    for _ in 0..SCANS_MAX {
-        let new = children().into_iter().rev().filter(|child| seen.insert(*child));
-        new.filter(|child| session_of(*child) == session).for_each(kill_with_group);
+    /// Sends SIGKILL to the orphans in other sessions, and returns them. Their children become orphans in turn.
+    pub(crate) fn kill_detached(&self) -> Vec<Process> {
+        let own_session = session_of(own_pid());
+        let detached = self.orphans().filter(|orphan| session_of(*orphan) != own_session);
+        let kill = |pid| {
+            let found = process(pid).map_or(Process { pid, name: None }, |(found, _)| found);
+            kill_with_group(pid);
+            found
+        };
+        detached.map(kill).collect()
+    }
+
+    /// Returns the children of this process that belong to the tree, including zombies. The newest comes
+    /// first, because the zombies of earlier ones would give it time to fork again.
+    fn orphans(&self) -> impl Iterator<Item = i32> {
+        let own_session = session_of(own_pid());
+        let children = if self.is_subreaper { children() } else { Vec::new() };
+        children.into_iter().rev().filter(move |child| {
+            let session = session_of(*child);
+            session == own_session || session.is_none_or(|session| !self.spared.contains(session))
+        })
     }
 }
 
@@ -106,10 +159,37 @@ fn kill_with_group(pid: i32) {
     send_signal(pid, Signal::KILL);
 }
 
-/// Returns this process's children, including zombies.
+/// Returns this process's children, including zombies and those that `/proc` hides.
 pub(crate) fn children() -> Vec<i32> {
+    // Linux lists children only with `CONFIG_PROC_CHILDREN`.
+    if !Path::new("/proc/thread-self/children").exists() {
+        return processes()
+            .filter(|(_, stat)| stat.parent == own_pid())
+            .map(|(child, _)| child.pid)
+            .collect();
+    }
     let threads = proc::Process::myself().and_then(|own| own.tasks()).into_iter().flatten().flatten();
     threads.flat_map(|thread| thread.children().unwrap_or_default()).map(u32::cast_signed).collect()
+}
+
+/// Reaps the children that have exited, except for `kept`.
+pub(crate) fn reap_children(kept: Pid) {
+    for child in children().into_iter().filter_map(Pid::from_raw).filter(|child| *child != kept) {
+        let _ = waitid(WaitId::Pid(child), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
+    }
+}
+
+/// Returns the time until the next check for the exit of processes that got SIGKILL `elapsed` ago.
+pub(crate) fn kill_poll_interval(elapsed: Duration) -> Duration {
+    (elapsed / 10).clamp(EXIT_POLL_INTERVAL, KILL_NOTICE_DELAY)
+}
+
+/// Returns the message about processes that are slow to die.
+pub(crate) fn survivor_notice(survivors: &[Process]) -> String {
+    format!(
+        "SIGKILL has not ended {} yet; waiting up to {KILL_TIMEOUT:?}, and releasing no lock meanwhile",
+        Process::describe_all(survivors)
+    )
 }
 
 /// Ignores errors: either the process has exited or the next scan finds it again.
@@ -122,18 +202,9 @@ pub(crate) fn become_subreaper() -> bool {
     set_child_subreaper(Some(getpid())).is_ok()
 }
 
-/// Kills a command's process tree after its supervisor has died. Returns whether its end is confirmed.
-pub(crate) async fn kill_all(group: i32) -> bool {
-    let is_subreaper = child_subreaper().is_ok_and(|reaper| reaper.is_some());
-    let start = Instant::now();
-    let tree = ProcessTree { group, is_subreaper };
-    while !tree.kill() {
-        if start.elapsed() >= KILL_TIMEOUT {
-            return false;
-        }
-        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
-    }
-    true
+/// Returns whether `/proc` hides the processes of other users (`hidepid`).
+pub(crate) fn proc_hides_processes() -> bool {
+    process(1).is_none()
 }
 
 /// Fields of `/proc/PID/stat`. A group or session created outside the PID namespace is 0, which rustix's
@@ -154,8 +225,12 @@ pub(crate) fn proc_matches_pid_namespace() -> bool {
     std::fs::read_link("/proc/self").is_ok_and(|own| own == Path::new(&std::process::id().to_string()))
 }
 
+pub(crate) fn own_pid() -> i32 {
+    getpid().as_raw_pid()
+}
+
 pub(crate) fn own_stat() -> Option<ProcessStat> {
-    process(getpid().as_raw_nonzero().get()).map(|(_, stat)| stat)
+    process(own_pid()).map(|(_, stat)| stat)
 }
 
 /// Returns this process's group, unless it was created outside the PID namespace.
@@ -163,8 +238,14 @@ pub(crate) fn own_group() -> Option<Pid> {
     Pid::from_raw(own_stat()?.group)
 }
 
-fn session_of(pid: i32) -> Option<i32> {
-    process(pid).map(|(_, stat)| stat.session)
+/// Returns the session of this process or of a descendant, even if `/proc` hides it.
+pub(crate) fn session_of(pid: i32) -> Option<i32> {
+    if let Some((_, stat)) = process(pid) {
+        return Some(stat.session);
+    }
+    // `getsid` cannot return session 0, which a descendant can only have inherited from this process.
+    own_stat().filter(|own| own.session != 0)?;
+    getsid(Some(Pid::from_raw(pid)?)).ok().map(Pid::as_raw_pid)
 }
 
 /// Lists all visible processes. Signalling a group of zombies succeeds, so only a scan shows which processes
@@ -184,7 +265,7 @@ pub(crate) fn scan() -> Option<Vec<(Process, ProcessStat)>> {
             Err(_) => {}
         }
     }
-    let own_pid = getpid().as_raw_nonzero().get();
+    let own_pid = own_pid();
     found.iter().any(|(process, _)| process.pid == own_pid).then_some(found)
 }
 
@@ -202,7 +283,7 @@ fn from_stat(stat: proc::Stat) -> (Process, ProcessStat) {
     // A process whose main thread has exited shows as a zombie while its other threads still run.
     let is_dead = matches!(stat.state, 'Z' | 'X' | 'x') && stat.num_threads <= 1;
     (
-        Process { pid: stat.pid, name: stat.comm },
+        Process { pid: stat.pid, name: Some(stat.comm) },
         ProcessStat { parent: stat.ppid, group: stat.pgrp, session: stat.session, is_dead },
     )
 }
@@ -210,7 +291,24 @@ fn from_stat(stat: proc::Stat) -> (Process, ProcessStat) {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Process {
     pub(crate) pid: i32,
-    pub(crate) name: String,
+    /// `None` if `/proc` hides the process.
+    pub(crate) name: Option<String>,
+}
+
+impl Process {
+    /// Names the first few processes and counts the rest. An empty list stands for a hidden process.
+    pub(crate) fn describe_all(processes: &[Process]) -> String {
+        const HIDDEN: &str = "a process hidden from /proc";
+        let describe = |Process { pid, name }: &Process| {
+            format!("{} (pid {pid})", escape(name.as_deref().unwrap_or(HIDDEN)))
+        };
+        let names: Vec<String> = processes.iter().take(NAMES_MAX).map(describe).collect();
+        match processes.len() {
+            0 => HIDDEN.to_owned(),
+            1..=NAMES_MAX => names.join(", "),
+            count => format!("{} and {} more", names.join(", "), count - NAMES_MAX),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -241,17 +339,27 @@ mod tests {
         child.wait().unwrap();
         let (process, stat) = found.unwrap();
         assert_eq!(
-            (process.name.as_str(), stat.parent),
-            ("a) b (\u{fffd})", std::process::id().cast_signed())
+            (process.name.as_deref(), stat.parent),
+            (Some("a) b (\u{fffd})"), std::process::id().cast_signed())
         );
     }
 
     #[test]
     fn group_zero_matches_no_process() {
         let other = ProcessStat { parent: 0, group: 0, session: 0, is_dead: false };
-        let processes = [(Process { pid: 2, name: "kthreadd".to_owned() }, other)];
-        assert_eq!(ProcessTree { group: 0, is_subreaper: false }.members(&processes), []);
+        let processes = [(Process { pid: 2, name: None }, other)];
+        let tree = |group| ProcessTree { group, is_subreaper: false, spared: Spared::OtherSessions };
+        assert_eq!(tree(0).members(&processes), []);
         let in_group = [(processes[0].0.clone(), ProcessStat { group: 9, ..other })];
-        assert_eq!(ProcessTree { group: 9, is_subreaper: false }.members(&in_group), in_group);
+        assert_eq!(tree(9).members(&in_group), in_group);
+    }
+
+    /// A newline would end the supervisor's report early.
+    #[test]
+    fn processes_are_named_on_one_line() {
+        let processes: Vec<Process> =
+            (1..8).map(|pid| Process { pid, name: Some("a\n".to_owned()) }).collect();
+        assert_eq!(Process::describe_all(&processes[..2]), r"a\n (pid 1), a\n (pid 2)");
+        assert!(Process::describe_all(&processes).ends_with("(pid 5) and 2 more"));
     }
 }

@@ -23,22 +23,22 @@ use crate::nodes::configure;
 use crate::process::{Process, SINGLE_CELL};
 use crate::{PROGRAM, WAIT_TIMEOUT, directory, short_ttl_s, wait_until};
 
-const NAME: &str = "/ls/demo/job";
-const TRY_LOCK: &str = "lock /ls/demo/job --try -- true";
+pub(crate) const NAME: &str = "/ls/demo/job";
+pub(crate) const TRY_LOCK: &str = "lock /ls/demo/job --try -- true";
 /// A script that runs until the file `gate` exists.
-const AWAIT_GATE: &str = "until test -e gate; do sleep 0.02; done";
-const NOT_ACQUIRED: i32 = 75;
-const LOST: i32 = 76;
+pub(crate) const AWAIT_GATE: &str = "until test -e gate; do sleep 0.02; done";
+pub(crate) const NOT_ACQUIRED: i32 = 75;
+pub(crate) const LOST: i32 = 76;
 
 /// Waits for the number that a command prints first.
 #[track_caller]
-fn printed_number(command: &Process) -> u64 {
+pub(crate) fn printed_number(command: &Process) -> u64 {
     await_stdout(command, "\n").lines().next().and_then(|line| line.parse().ok()).expect("a number")
 }
 
 /// Takes the lock as its next holder, and checks that the process `pid` is gone or a zombie by then.
 #[track_caller]
-fn assert_dead_at_next_grant(cli: &Cli, pid: u64) {
+pub(crate) fn assert_dead_at_next_grant(cli: &Cli, pid: u64) {
     let probe = format!("grep -qs 'State:.[^ZX]' /proc/{pid}/status && echo alive || echo dead");
     cli.prints(&format!("lock {NAME} --wait 15s -- sh -c {probe}"), "dead");
 }
@@ -217,14 +217,14 @@ enum Victim {
 }
 
 /// Returns whether a process exists and is not a zombie.
-fn is_alive(pid: u64) -> bool {
+pub(crate) fn is_alive(pid: u64) -> bool {
     let process = procfs::process::Process::new(pid.try_into().expect("a process id"));
     process.and_then(|process| process.stat()).is_ok_and(|stat| stat.state != 'Z')
 }
 
 /// Returns the only child of a process, searching all its threads.
 #[track_caller]
-fn child_of(parent: u32) -> Pid {
+pub(crate) fn child_of(parent: u32) -> Pid {
     let threads = procfs::process::Process::new(parent.cast_signed()).and_then(|parent| parent.tasks());
     let children: Vec<u32> = threads
         .expect("the parent is running")
@@ -424,7 +424,7 @@ fn blocked_stderr_delays_no_start_release_or_exit() {
 }
 
 /// Keeps a process from opening descriptors until the result is called.
-fn deny_descriptors(pid: u64) -> impl FnOnce() {
+pub(crate) fn deny_descriptors(pid: u64) -> impl FnOnce() {
     let pid = Pid::from_raw(pid.try_into().expect("a process id"));
     let none = Rlimit { current: Some(0), ..getrlimit(Resource::Nofile) };
     let before = prlimit(pid, Resource::Nofile, none).expect("lower the limit");
@@ -461,9 +461,17 @@ fn stopped_supervisor_still_kills_the_command_after_a_loss() {
     expect_exit(holder, LOST, "");
 }
 
+/// Checks that a holder gives up after a minute without confirming a kill, and releases nothing.
+#[track_caller]
+fn expect_abandoned(cli: &Cli, mut holder: Process) {
+    holder.wait(Duration::from_secs(60) + WAIT_TIMEOUT).expect("the holder gives up");
+    expect_exit(holder, LOST, "may still be running");
+    cli.expect(TRY_LOCK, NOT_ACQUIRED, "");
+}
+
 #[test]
 fn lock_is_left_to_expire_if_the_holder_cannot_confirm_the_kill() {
-    for command in ["lock", "elect --again"] {
+    let check = |command: &str| {
         let cluster = Cluster::start(1);
         let cli = Cli::of(&cluster);
         let holder = cli.spawn(&format!("{command} {NAME} --ttl 60s -- sh -c sleep 60 & echo $!; wait"));
@@ -474,10 +482,14 @@ fn lock_is_left_to_expire_if_the_holder_cannot_confirm_the_kill() {
         await_stderr(&holder, "cannot suspend");
         let _ = deny_descriptors(holder.id().into());
         kill_process(supervisor, Signal::KILL).expect("kill the supervisor");
-        expect_exit(holder, LOST, "may still be running");
+        await_stderr(&holder, "SIGKILL has not ended");
         assert!(!is_alive(worker));
-        cli.expect(TRY_LOCK, NOT_ACQUIRED, "");
-    }
+        expect_abandoned(&cli, holder);
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| check("lock"));
+        scope.spawn(|| check("elect --again"));
+    });
 }
 
 #[test]
@@ -489,8 +501,7 @@ fn other_locks_are_left_to_expire_if_the_supervisor_cannot_confirm_the_kill() {
     let token = printed_number(&holder);
     let _ = deny_descriptors(child_of(holder.id()).as_raw_pid().cast_unsigned().into());
     cli.ok(&format!("revoke /ls/demo/first {token} --force"));
-    expect_exit(holder, LOST, "may still be running");
-    cli.expect(TRY_LOCK, NOT_ACQUIRED, "");
+    expect_abandoned(&cli, holder);
 }
 
 /// Returns a `lockstep lock` that has just got the lock, but has no descriptors to start its command.

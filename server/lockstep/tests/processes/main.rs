@@ -42,6 +42,7 @@ mod shards;
 mod snapshot;
 mod snapshot_command;
 mod startup_errors;
+mod stopping;
 #[path = "../support/lib.rs"]
 mod support;
 mod tls;

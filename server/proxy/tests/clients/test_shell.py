@@ -507,3 +507,101 @@ def test_stopped_watchdog_is_continued(deployment, run, name):
 
 def test_closed_stderr_does_not_become_the_script(run):
     assert run("readlink /proc/$$/fd/2", setup="exec 2>&-").communicate(timeout=30)[0] == "/dev/null\n"
+
+
+def is_alive(pid):
+    with contextlib.suppress(OSError):
+        return pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    return False
+
+
+@pytest.mark.parametrize("stop", ["signal", "revoke", "forced revoke", "killed script", "killed watchdog"])
+@pytest.mark.parametrize("launcher", ["setsid sh", "timeout 100 sh", "su nobody -s /bin/sh"])
+def test_stop_ends_other_groups_but_spares_daemons(deployment, run, name, launcher, stop):
+    daemon = "setsid -f sh -c 'echo $$; exec sleep 100 > /dev/null 2>&1' | cat"
+    worker = """sh -c 'trap "" TERM; echo $$; exec sleep 100'; true"""
+    process = run(["bash", "-c", f'echo $$; {daemon}; {launcher} -c "$0" 2> /dev/null; true', worker])
+    command, daemon, worker = (read_fence(process) for _ in range(3))
+    (holder,) = deployment.admin.get(name).holders
+    if stop == "signal":
+        process.terminate()
+    elif stop == "killed script":
+        os.killpg(process.pid, signal.SIGKILL)
+    elif stop == "killed watchdog":
+        os.kill(find_watchdog(process.pid, command), signal.SIGKILL)
+    else:
+        deployment.admin.revoke(name, holder.token, holder.session, force=stop == "forced revoke")
+    if stop == "forced revoke":
+        process.wait(30)
+    with deployment.admin.lock(name, timeout=30):
+        assert not is_alive(worker)
+    assert is_alive(daemon)
+    os.kill(daemon, signal.SIGKILL)
+
+
+def test_signals_other_than_interrupts_reach_only_the_command(run):
+    names = ["HUP", "USR1", "USR2", "ALRM", "TERM"]
+    process = run(f"""trap 'echo trapped' {" ".join(names)}; sleep 4 & echo 1
+        until wait $!; do kill -0 $! || exit 1; done""")
+    read_fence(process)
+    for signal_name in names:
+        process.send_signal(signal.Signals[f"SIG{signal_name}"])
+        assert process.stdout.readline() == "trapped\n"
+    finish(process, 0)
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_remaining_processes_get_one_sigterm_and_keep_the_lock(deployment, run, name, is_revoked):
+    worker = "trap 'echo term' TERM; echo $LOCKSTEP_FENCE; sleep 100 & wait; sleep 3; echo done"
+    process = run(["bash", "-c", 'sh -c "$0" 2> /dev/null; true', worker])
+    read_fence(process)
+    (holder,) = deployment.admin.get(name).holders
+    if is_revoked:
+        deployment.admin.revoke(name, holder.token, holder.session)
+    else:
+        process.terminate()
+    assert finish(process, 76 if is_revoked else 143) == "term\ndone\n"
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_signal_ends_a_stopped_command(run, number):
+    process = run("trap 'exit 3' INT TERM HUP; kill -TTIN $$; sleep 100")
+    assert "the command is stopped" in process.stderr.readline()
+    process.send_signal(number)
+    finish(process, 3)
+
+
+# The script cannot signal this command, as with `sudo`. With `hidepid`, it cannot see it either.
+FOREIGN = ["setpriv", "--reuid", "65534", "sh", "-c", "echo $$; exec sleep 100"]
+CONFINE = 'set -- setpriv --regid 65534 --clear-groups --bounding-set -kill,-sys_ptrace "$@"'
+
+
+@pytest.mark.parametrize("setup", [CONFINE, f"mount -t proc -o hidepid=2 proc /proc; {CONFINE}"], ids=["seen", "hidden"])
+def test_lock_outlasts_a_command_that_cannot_be_signalled(deployment, run, name, setup):
+    process = run(FOREIGN, setup=setup)
+    command = read_fence(process)
+    time.sleep(6)
+    assert deployment.admin.get(name).holders
+    os.kill(command, signal.SIGKILL)
+    finish(process, 137)
+
+    process = run(["bash", "-c", '"$@" & sleep 1', "bash", *FOREIGN], setup=setup)
+    survivor = read_fence(process)
+    assert "SIGKILL has not ended" in process.stderr.readline()
+    time.sleep(6)
+    assert deployment.admin.get(name).holders
+    os.kill(survivor, signal.SIGKILL)
+    finish(process, 0)
+
+
+def test_lock_is_not_released_beside_a_survivor(deployment, run, name):
+    process = run(["bash", "-c", '"$@" & sleep 1', "bash", *FOREIGN], ttl=30, setup=CONFINE)
+    survivor = read_fence(process)
+    assert process.wait(90) == 76
+    os.kill(survivor, signal.SIGKILL)
+    finish(process, 76, "may still be running")
+    assert deployment.admin.get(name).holders
+
+
+def test_nested_lock_names_its_parent_as_the_obstacle(run, name):
+    finish(run([SCRIPT, name, "--try", "true"]), 75, "its own parent")

@@ -1,0 +1,77 @@
+//! Tells a command's daemons from its other descendants.
+//!
+//! A daemon is an orphan in a session of its own, such as a database that `pg_ctl start` has left behind. A
+//! stop orphans other processes too, such as the work behind `su -c`, and they then look the same. The
+//! daemons must therefore be known before the stop begins.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use super::process_tree::{Process, children, own_pid, own_stat, process, session_of};
+
+/// How long a session must be orphaned to count as a daemon's, if the start of the stop is unknown.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// Bounds a walk up the process tree, which can change meanwhile.
+const DEPTH_MAX: usize = 100;
+
+/// The history of the daemons that this process has adopted.
+#[derive(Default)]
+pub(crate) struct Daemons {
+    /// When each daemon's session starts to count.
+    settled_at: BTreeMap<i32, Instant>,
+}
+
+impl Daemons {
+    /// Looks for daemons. Returns their sessions if those have changed.
+    pub(crate) fn update(&mut self) -> Option<BTreeSet<i32>> {
+        let sessions = daemon_sessions();
+        if self.settled_at.keys().eq(&sessions) {
+            return None;
+        }
+        self.settled_at.retain(|session, _| sessions.contains(session));
+        for session in &sessions {
+            self.settled_at.entry(*session).or_insert_with(|| Instant::now() + SETTLE_TIME);
+        }
+        Some(sessions)
+    }
+
+    /// Records that no stop has begun yet, so that all known daemons count from now on.
+    pub(crate) fn settle(&mut self) {
+        self.settled_at.values_mut().for_each(|time| *time = Instant::now());
+    }
+
+    /// Returns the sessions that a stop must spare.
+    pub(crate) fn settled(&self) -> BTreeSet<i32> {
+        let now = Instant::now();
+        self.settled_at.iter().filter(|(_, time)| **time <= now).map(|(session, _)| *session).collect()
+    }
+}
+
+/// Returns the sessions of the daemons among this process's children.
+pub(crate) fn daemon_sessions() -> BTreeSet<i32> {
+    let Some(own) = own_stat() else { return BTreeSet::new() };
+    let mut sessions: BTreeSet<i32> = children().into_iter().filter_map(session_of).collect();
+    sessions.retain(|session| *session != own.session && !is_attached(*session, own.session));
+    sessions
+}
+
+/// Returns whether the leader of a session descends from a child of this process in `own_session`. An orphan
+/// in such a session is a background job, as in `su -c '(job &); sleep 60'`.
+fn is_attached(session: i32, own_session: i32) -> bool {
+    let stat = |pid| process(pid).map(|(_, stat)| stat);
+    let mut ancestors = std::iter::successors(stat(session), |child| stat(child.parent)).take(DEPTH_MAX);
+    ancestors.find(|ancestor| ancestor.parent == own_pid()).is_some_and(|child| child.session == own_session)
+}
+
+/// Returns the message that names the live children of this process in the `spared` sessions, if any.
+pub(crate) fn spared_notice(spared: &BTreeSet<i32>) -> Option<String> {
+    let children = children().into_iter().filter_map(process);
+    let daemons = children.filter(|(_, stat)| !stat.is_dead && spared.contains(&stat.session));
+    let daemons: Vec<Process> = daemons.map(|(daemon, _)| daemon).collect();
+    (!daemons.is_empty()).then(|| {
+        format!(
+            "not stopping daemons that had detached from the command before the stop: {}",
+            Process::describe_all(&daemons)
+        )
+    })
+}

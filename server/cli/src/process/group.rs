@@ -1,0 +1,425 @@
+//! The supervisor's view of a running command: which of its processes get which signal, and when.
+
+use std::io;
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use lockstep_client::clock;
+use lockstep_client::clock::Time;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, kill_process_group, waitid};
+
+use super::daemons::{Daemons, spared_notice};
+use super::process_tree::{
+    EXIT_POLL_INTERVAL, KILL_NOTICE_DELAY, KILL_TIMEOUT, Process, ProcessStat, ProcessTree, Spared,
+    kill_poll_interval, own_pid, proc_hides_processes, process, processes, reap_children, send_signal,
+    session_of, survivor_notice,
+};
+use super::signals::asks_to_exit;
+use super::supervisor::{Report, Request, SupervisorOptions, signal_exit_code};
+use crate::exit;
+
+/// Interval between deadline checks. Polling is needed because timers pause during system suspend.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a group may outlive its leader before the user is notified.
+const LINGER_NOTICE_DELAY: Duration = Duration::from_millis(700);
+/// How long before the deadline SIGKILL is sent, to allow for timer latency.
+const KILL_AHEAD_NS: u64 = 3_000_000;
+
+/// The command and its descendants. Most are in the command's process group, but `timeout`, interactive
+/// shells and nested supervisors create their own groups, and `su -c` and PostgreSQL their own sessions.
+pub(crate) struct Group {
+    leader: Child,
+    id: Pid,
+    tree: ProcessTree,
+    options: SupervisorOptions,
+    /// `/proc` hides some processes (`hidepid`).
+    has_hidden: bool,
+    /// The leader's exit status, once reaped.
+    reaped: Option<WaitIdStatus>,
+    /// The lease deadline.
+    deadline: Time,
+    has_terminal: bool,
+    daemons: Daemons,
+    daemons_updated_at: Instant,
+    /// A release request has sent SIGTERM to the supervisor's session.
+    has_yielded: bool,
+    /// The command is being terminated, because the lock is lost or about to expire.
+    is_stopped: bool,
+    /// When all processes were first sent SIGTERM.
+    terminated_at: Option<Instant>,
+    killed_at: Option<Instant>,
+    /// The supervisor has given up waiting for SIGKILL to take effect.
+    may_be_running: bool,
+    /// When the leader's exit was detected.
+    ended_at: Option<Instant>,
+    is_linger_reported: bool,
+    is_detached_kill_reported: bool,
+    is_survivor_reported: bool,
+    /// A process that outlived the leader, cached to avoid a full scan.
+    waited_for: Option<i32>,
+    /// Pending reports for the holder.
+    pub(crate) reports: Vec<Report>,
+}
+
+/// The processes that get SIGTERM.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recipients {
+    All,
+    OwnSession,
+    OtherSessions,
+}
+
+impl Group {
+    pub(crate) fn new(leader: Child, deadline: Time, options: SupervisorOptions) -> io::Result<Group> {
+        let id = i32::try_from(leader.id()).ok().and_then(Pid::from_raw);
+        let id = id.ok_or_else(|| io::Error::other("the command has no process id"))?;
+        let is_subreaper = options.is_subreaper;
+        Ok(Group {
+            leader,
+            id,
+            tree: ProcessTree { group: id.as_raw_pid(), is_subreaper, spared: Spared::OtherSessions },
+            options,
+            has_hidden: proc_hides_processes(),
+            reaped: None,
+            deadline,
+            has_terminal: false,
+            daemons: Daemons::default(),
+            daemons_updated_at: Instant::now(),
+            has_yielded: false,
+            is_stopped: false,
+            terminated_at: None,
+            killed_at: None,
+            may_be_running: false,
+            ended_at: None,
+            is_linger_reported: false,
+            is_detached_kill_reported: false,
+            is_survivor_reported: false,
+            waited_for: None,
+            reports: Vec::new(),
+        })
+    }
+
+    pub(crate) fn id(&self) -> i32 {
+        self.id.as_raw_pid()
+    }
+
+    /// Sends the signals that are due. Returns the time until the next call, or `None` once all processes
+    /// have exited or are unkillable.
+    pub(crate) fn poll(&mut self) -> Option<Duration> {
+        self.check_leader();
+        if !self.is_stopping() && self.daemons_updated_at.elapsed() >= POLL_INTERVAL {
+            self.update_daemons();
+        }
+        if self.is_finished() {
+            if let Spared::Daemons(spared) = &self.tree.spared {
+                self.reports.extend(spared_notice(spared).map(Report::Message));
+            }
+            return None;
+        }
+        self.end_remainder();
+        Some(self.enforce_deadline())
+    }
+
+    pub(crate) fn on_request(&mut self, request: Option<Request>) {
+        match request {
+            Some(Request::Deadline(deadline)) => self.deadline = deadline,
+            Some(Request::Forward(signal)) => {
+                if let Some(signal) = Signal::from_named_raw(signal) {
+                    self.forward(signal);
+                }
+            }
+            Some(Request::Yield) => {
+                self.begin_stop();
+                self.has_yielded = true;
+                self.terminate(Recipients::OwnSession);
+            }
+            Some(Request::Kill) => self.kill(),
+            Some(Request::HasTerminal) => {
+                self.has_terminal = true;
+                self.resume();
+            }
+            None => {}
+        }
+    }
+
+    /// Reaps orphans. Continues a command that was suspended from the terminal, since its lease keeps running.
+    pub(crate) fn on_sigchld(&mut self) {
+        if self.options.is_subreaper {
+            reap_children(self.id);
+        }
+        let stopped = waitid(WaitId::Pid(self.id), WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
+        let signal = stopped.ok().flatten().and_then(|status| status.stopping_signal());
+        match signal.and_then(Signal::from_named_raw) {
+            Some(Signal::TTIN | Signal::TTOU) if !self.has_terminal => {
+                self.reports.push(Report::WantsTerminal)
+            }
+            Some(Signal::TSTP) => {
+                self.notify("cannot suspend a command that holds a lock".to_owned());
+                self.resume();
+            }
+            // Either stopped deliberately (SIGSTOP) or not stopped.
+            Some(_) | None => {}
+        }
+    }
+
+    /// Sends SIGTERM to all processes, once. Those that remain at the deadline are killed.
+    pub(crate) fn stop(&mut self, reason: &str) {
+        if !std::mem::replace(&mut self.is_stopped, true) {
+            let left = clock::until(self.deadline);
+            self.notify(format!("{reason}; sending SIGTERM to the command, SIGKILL in {left:.1?}"));
+            self.begin_stop();
+            self.terminate(Recipients::All);
+        }
+    }
+
+    /// Returns the final report, once [`Group::poll`] has returned `None`.
+    pub(crate) fn outcome(&self) -> Report {
+        if self.may_be_running {
+            return Report::MayBeRunning;
+        }
+        let is_interrupted = self.terminating_signal() == Some(Signal::INT);
+        Report::Ended { code: self.code(), is_interrupted, is_stopped: self.is_stopped }
+    }
+
+    pub(crate) fn reap(&mut self) {
+        let _ = self.leader.try_wait();
+    }
+
+    /// Passes a signal on to the command alone, which can then stop or reload its own workers gracefully.
+    fn forward(&mut self, signal: Signal) {
+        // If the command dies of this signal, it orphans processes that are not daemons.
+        self.settle_daemons();
+        if asks_to_exit(signal) {
+            self.begin_stop();
+        }
+        match signal {
+            Signal::TERM if self.ended_at.is_some() => return self.terminate(Recipients::All),
+            // In a script or pipeline, Ctrl-C arrives here. A terminal would send it to the whole group.
+            Signal::INT | Signal::QUIT => self.signal_group(signal),
+            _ if self.ended_at.is_some() => self.signal_group(signal),
+            _ => send_signal(self.id(), signal),
+        }
+        // A stopped process does not handle a signal until it is continued.
+        if asks_to_exit(signal) || signal == Signal::HUP {
+            self.signal_group(Signal::CONT);
+        }
+    }
+
+    /// Returns whether the command was asked to stop, so that its descendants in other sessions count too.
+    fn is_stopping(&self) -> bool {
+        matches!(self.tree.spared, Spared::Daemons(_))
+    }
+
+    /// Decides which daemons to spare. Call this before sending a signal that stops the command.
+    fn begin_stop(&mut self) {
+        self.settle_daemons();
+        if !self.is_stopping() {
+            self.tree.spared = Spared::Daemons(self.daemons.settled());
+        }
+    }
+
+    fn settle_daemons(&mut self) {
+        self.check_leader();
+        if !self.is_stopping() {
+            self.update_daemons();
+            self.daemons.settle();
+        }
+    }
+
+    fn update_daemons(&mut self) {
+        self.daemons_updated_at = Instant::now();
+        if self.options.is_subreaper {
+            self.reports.extend(self.daemons.update().map(Report::Daemons));
+        }
+    }
+
+    /// Detects the leader's exit without reaping it, so that its group continues to exist.
+    fn check_leader(&mut self) {
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        if self.ended_at.is_some() || matches!(waitid(WaitId::Pid(self.id), options), Ok(None)) {
+            return;
+        }
+        self.ended_at = Some(Instant::now());
+        // The signal need not have passed through the holder: a terminal sends Ctrl-C to the command itself.
+        let is_stop = |signal| asks_to_exit(signal) || signal == Signal::HUP;
+        if !self.is_stopping() && self.terminating_signal().is_some_and(is_stop) {
+            self.tree.spared = Spared::Daemons(self.daemons.settled());
+        }
+    }
+
+    /// Ends the processes that a stopped command has left behind.
+    fn end_remainder(&mut self) {
+        match self.terminated_at {
+            // Some programs abort their shutdown at a second SIGTERM.
+            None if self.is_stopping() && self.ended_at.is_some() => {
+                self.terminate(if self.has_yielded { Recipients::OtherSessions } else { Recipients::All });
+            }
+            Some(time) if time.elapsed() >= self.options.ttl && self.killed_at.is_none() => {
+                let killed = self.tree.kill_detached();
+                if !killed.is_empty() && !std::mem::replace(&mut self.is_detached_kill_reported, true) {
+                    self.notify(format!(
+                        "sending SIGKILL to orphans in other sessions, and holding the lock until they exit: {}",
+                        Process::describe_all(&killed)
+                    ));
+                }
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Sends SIGTERM, and SIGCONT because a stopped process would not handle it.
+    fn terminate(&mut self, recipients: Recipients) {
+        if recipients != Recipients::OwnSession {
+            self.terminated_at.get_or_insert_with(Instant::now);
+        }
+        if recipients != Recipients::OtherSessions {
+            self.signal_group(Signal::TERM);
+            self.signal_group(Signal::CONT);
+        }
+        let own_session = session_of(own_pid());
+        for (other, stat) in self.other_groups() {
+            let is_recipient = match recipients {
+                Recipients::All => true,
+                Recipients::OwnSession => Some(stat.session) == own_session,
+                Recipients::OtherSessions => Some(stat.session) != own_session,
+            };
+            if is_recipient {
+                send_signal(other.pid, Signal::TERM);
+                send_signal(other.pid, Signal::CONT);
+            }
+        }
+    }
+
+    /// Continues all processes.
+    fn resume(&self) {
+        self.signal_group(Signal::CONT);
+        self.other_groups().for_each(|(other, _)| send_signal(other.pid, Signal::CONT));
+    }
+
+    /// Returns the processes outside the command's own group.
+    fn other_groups(&self) -> impl Iterator<Item = (Process, ProcessStat)> {
+        // The scan must not delay SIGKILL.
+        let scanned: Vec<_> = processes().take_while(|_| !self.kill_in().is_zero()).collect();
+        self.tree.members(&scanned).into_iter().filter(|(_, stat)| stat.group != self.tree.group)
+    }
+
+    fn signal_group(&self, signal: Signal) {
+        // Once the leader is reaped, the group's id is valid only while it has members.
+        if self.reaped.is_none() || self.tree.has_hidden_members() {
+            // Fails if the group is empty or cannot be signalled. `is_finished` reports survivors.
+            let _ = kill_process_group(self.id, signal);
+        }
+    }
+
+    fn kill(&mut self) {
+        self.is_stopped = true;
+        self.killed_at.get_or_insert_with(Instant::now);
+        self.begin_stop();
+        self.tree.kill();
+    }
+
+    /// Sends any signal that the deadline requires, and returns the time until the next check.
+    fn enforce_deadline(&mut self) -> Duration {
+        let kill_in = self.kill_in();
+        if kill_in.is_zero() || self.killed_at.is_some() {
+            if self.killed_at.is_none() {
+                self.notify("lease not renewed before its deadline; killing the command".to_owned());
+            }
+            // Repeat the kill in case it raced with a fork.
+            self.kill();
+            return kill_poll_interval(self.killed_at.map_or(Duration::ZERO, |time| time.elapsed()));
+        }
+        let term_in = kill_in.saturating_sub(self.options.margin);
+        if term_in.is_zero() {
+            self.stop("the lock is about to expire");
+        }
+        let interval = if self.ended_at.is_some() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL };
+        // Read the clock again, because `stop` scans `/proc`, which is slow on a busy host.
+        interval.min(if self.is_stopped { self.kill_in() } else { term_in })
+    }
+
+    /// Returns the time until SIGKILL is due.
+    fn kill_in(&self) -> Duration {
+        clock::until(Time(self.deadline.0.saturating_sub(KILL_AHEAD_NS)))
+    }
+
+    /// Returns whether all processes have exited or are unkillable. Reports lingering processes once.
+    fn is_finished(&mut self) -> bool {
+        if self.ended_at.is_some()
+            && !self.has_remaining_processes()
+            && !(self.has_hidden && self.has_hidden_members())
+        {
+            return true;
+        }
+        if let Some(killed_at) = self.killed_at {
+            if killed_at.elapsed() > KILL_TIMEOUT {
+                let survivors = Process::describe_all(&self.tree.remaining());
+                self.notify(format!(
+                    "cannot confirm that SIGKILL has ended {survivors} (process group {})",
+                    self.id
+                ));
+                self.may_be_running = true;
+            } else if !self.is_survivor_reported && killed_at.elapsed() > KILL_NOTICE_DELAY {
+                self.is_survivor_reported = true;
+                self.notify(survivor_notice(&self.tree.remaining()));
+            }
+        } else if !self.is_linger_reported
+            && self.ended_at.is_some_and(|at| at.elapsed() > LINGER_NOTICE_DELAY)
+        {
+            self.is_linger_reported = true;
+            self.notify(format!(
+                "the command exited but left processes running; holding the lock for {}",
+                Process::describe_all(&self.tree.remaining())
+            ));
+        }
+        self.may_be_running
+    }
+
+    /// Returns whether a visible process or an orphan remains. Scans `/proc` only when necessary, because a
+    /// host may run thousands of processes.
+    fn has_remaining_processes(&mut self) -> bool {
+        // A process that has moved to another session is a daemon now, unless the command is being stopped.
+        let is_member = |(_, stat): (Process, ProcessStat)| {
+            !stat.is_dead && (self.is_stopping() || Some(stat.session) == session_of(own_pid()))
+        };
+        if self.waited_for.and_then(process).is_some_and(is_member) {
+            return true;
+        }
+        let remaining = self.tree.remaining();
+        self.waited_for = remaining.first().map(|member| member.pid);
+        !remaining.is_empty()
+    }
+
+    /// Returns whether the group has members hidden from `/proc`.
+    fn has_hidden_members(&mut self) -> bool {
+        if self.reaped.is_none() {
+            self.reaped = self.status();
+            self.reap();
+        }
+        self.tree.has_hidden_members()
+    }
+
+    fn notify(&mut self, message: String) {
+        self.reports.push(Report::Message(message));
+    }
+
+    /// Returns the leader's exit status.
+    fn status(&self) -> Option<WaitIdStatus> {
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        self.reaped.or_else(|| waitid(WaitId::Pid(self.id), options).ok().flatten())
+    }
+
+    /// Returns the signal that killed the leader.
+    fn terminating_signal(&self) -> Option<Signal> {
+        Signal::from_named_raw(self.status()?.terminating_signal()?)
+    }
+
+    fn code(&self) -> u8 {
+        let Some(status) = self.status() else { return signal_exit_code(Signal::KILL.as_raw()) };
+        match (status.exit_status(), status.terminating_signal()) {
+            (Some(code), _) => u8::try_from(code & 0xff).unwrap_or(exit::FAILED),
+            (None, Some(signal)) => signal_exit_code(signal),
+            (None, None) => exit::FAILED,
+        }
+    }
+}
