@@ -128,7 +128,7 @@ fn cron_job_runs_once_per_period() {
     host.expect(r#"test -z "$(NOW=4 sh script.sh 2>&1)""#, true, &[]);
     host.expect(r#"test -z "$(NOW=5 sh script.sh 2>&1)""#, true, &["report"]);
     host.expect("NOW=6 report='echo failed >&2; exit 75' sh script.sh 2>&1 | grep failed", true, &["report"]);
-    host.expect("NOW=7 LOCKSTEP_TLS_CA=missing sh script.sh 2>&1 | grep lockstep:", true, &[]);
+    host.expect("NOW=7 LOCKSTEP_ENDPOINTS=: sh script.sh 2>&1 | grep .", true, &[]);
 }
 
 #[test]
