@@ -53,7 +53,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// expires.
 ///
 /// The signals TERM, HUP, USR1, USR2 and ALRM are forwarded to the command, and INT and QUIT to its process
-/// group. Once it exits after INT, QUIT or TERM, or dies of one of those or HUP, its remaining processes
+/// group. Once it exits after INT, QUIT or TERM, or dies of any of these signals, its remaining processes
 /// receive SIGTERM. Orphans in other sessions receive SIGKILL one TTL later.
 ///
 /// The command is also stopped before --max-hold. After `lockstep revoke` without --force, it receives

@@ -14,7 +14,7 @@ use super::process_tree::{
     kill_poll_interval, own_pid, proc_hides_processes, process, processes, reap_children, send_signal,
     session_of, survivor_notice,
 };
-use super::signals::asks_to_exit;
+use super::signals::{FORWARDED_SIGNALS, asks_to_exit};
 use super::supervisor::{Report, Request, SupervisorOptions, signal_exit_code};
 use crate::exit;
 
@@ -241,7 +241,7 @@ impl Group {
         }
         self.ended_at = Some(Instant::now());
         // The signal need not have passed through the holder: a terminal sends Ctrl-C to the command itself.
-        let is_stop = |signal| asks_to_exit(signal) || signal == Signal::HUP;
+        let is_stop = |signal| FORWARDED_SIGNALS.contains(&signal);
         if !self.is_stopping() && self.terminating_signal().is_some_and(is_stop) {
             self.tree.spared = Spared::Daemons(self.daemons.settled());
         }
@@ -277,6 +277,7 @@ impl Group {
             self.signal_group(Signal::CONT);
         }
         let own_session = session_of(own_pid());
+        let mut orphans = Vec::new();
         for (other, stat) in self.other_groups() {
             let is_recipient = match recipients {
                 Recipients::All => true,
@@ -286,7 +287,17 @@ impl Group {
             if is_recipient {
                 send_signal(other.pid, Signal::TERM);
                 send_signal(other.pid, Signal::CONT);
+                if stat.parent == own_pid() && Some(stat.session) != own_session {
+                    orphans.push(other);
+                }
             }
+        }
+        // The user may have meant these to be daemons.
+        if !orphans.is_empty() {
+            self.notify(format!(
+                "sent SIGTERM to orphans in other sessions: {}",
+                Process::describe_all(&orphans)
+            ));
         }
     }
 

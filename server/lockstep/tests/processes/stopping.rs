@@ -57,6 +57,7 @@ fn stop_ends_other_sessions_but_spares_daemons() {
         for stop in [
             Stop::SignalHolder(Signal::TERM),
             Stop::SignalHolder(Signal::HUP),
+            Stop::SignalHolder(Signal::USR1),
             Stop::SignalHolder(Signal::KILL),
             Stop::InterruptCommand,
             Stop::KillSupervisor,

@@ -515,7 +515,10 @@ def is_alive(pid):
     return False
 
 
-@pytest.mark.parametrize("stop", ["signal", "revoke", "forced revoke", "killed script", "killed watchdog"])
+@pytest.mark.parametrize(
+    "stop",
+    ["signal", "reload", "revoke", "forced revoke", "killed script", "killed watchdog", "signal and killed watchdog"],
+)
 @pytest.mark.parametrize("launcher", ["setsid sh", "timeout 100 sh", "su nobody -s /bin/sh"])
 def test_stop_ends_other_groups_but_spares_daemons(deployment, run, name, launcher, stop):
     daemon = "setsid -f sh -c 'echo $$; exec sleep 100 > /dev/null 2>&1' | cat"
@@ -525,6 +528,14 @@ def test_stop_ends_other_groups_but_spares_daemons(deployment, run, name, launch
     (holder,) = deployment.admin.get(name).holders
     if stop == "signal":
         process.terminate()
+    elif stop == "reload":
+        # `su` blocks this signal, but the shell above it dies.
+        process.send_signal(signal.SIGUSR1)
+    elif stop == "signal and killed watchdog":
+        watchdog = find_watchdog(process.pid, command)
+        process.terminate()
+        time.sleep(3)
+        os.kill(watchdog, signal.SIGKILL)
     elif stop == "killed script":
         os.killpg(process.pid, signal.SIGKILL)
     elif stop == "killed watchdog":
@@ -601,6 +612,27 @@ def test_lock_is_not_released_beside_a_survivor(deployment, run, name):
     os.kill(survivor, signal.SIGKILL)
     finish(process, 76, "may still be running")
     assert deployment.admin.get(name).holders
+
+
+def test_zombies_are_not_taken_for_hidden_processes(run):
+    # The first process of the namespace reaps only its own child.
+    init = "python3 -c 'import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:]))'"
+    hide = """sh -c 'mount -t proc -o hidepid=2 proc /proc && exec "$@"' sh"""
+    setup = f'{CONFINE}; set -- unshare --pid --fork --kill-child {hide} {init} "$@"'
+    finish(run("(sleep 0.2 &); sleep 1", setup=setup), 0)
+
+
+def test_other_processes_do_not_delay_a_kill(deployment, run, name):
+    crowd = ["bash", "-c", "for _ in {1..8000}; do sleep 200 & done; echo; wait"]
+    with subprocess.Popen(crowd, stdout=subprocess.PIPE, start_new_session=True) as others:
+        try:
+            others.stdout.readline()
+            process = run("""setsid sh -c 'trap "" TERM; echo $$; exec sleep 100'; true""")
+            worker = read_fence(process)
+            with paused(process), deployment.admin.lock(name, timeout=30):
+                assert not is_alive(worker)
+        finally:
+            os.killpg(others.pid, signal.SIGKILL)
 
 
 def test_nested_lock_names_its_parent_as_the_obstacle(run, name):
