@@ -63,8 +63,6 @@ pub struct Certificate {
     pub subject: String,
     /// The issuer's distinguished name.
     pub issuer: String,
-    /// The subject's common name.
-    pub common_name: Option<String>,
     /// URI subject alternative names (SANs).
     pub uris: Vec<String>,
     /// DNS SANs, in lower case.
@@ -91,11 +89,9 @@ impl Certificate {
     pub(crate) fn parse(der: &[u8]) -> Result<Certificate, Error> {
         let malformed = |error: &dyn fmt::Display| Error::Invalid(format!("is malformed: {error}"));
         let (_, parsed) = x509_parser::parse_x509_certificate(der).map_err(|error| malformed(&error))?;
-        let common_name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let mut certificate = Certificate {
             subject: parsed.subject().to_string(),
             issuer: parsed.issuer().to_string(),
-            common_name: common_name.map(str::to_owned),
             uris: Vec::new(),
             dns_names: Vec::new(),
             addresses: Vec::new(),

@@ -146,8 +146,8 @@ fn certificate_rejection(alert: AlertDescription) -> Option<&'static str> {
         }
         AlertDescription::CertificateRevoked => "it is on the deny-list",
         AlertDescription::CertificateUnknown => {
-            "it has the wrong role or cluster, the remote end has credentials for another cluster, \
-             or the port is wrong"
+            "it has the wrong role or cluster, it lacks a DNS or URI subject alternative name (SAN), \
+             the remote end has credentials for another cluster, or the port is wrong"
         }
         AlertDescription::UnsupportedCertificate => "it has the wrong extended key usage",
         AlertDescription::BadCertificate => "it is malformed or does not cover the host name",

@@ -1,7 +1,8 @@
 //! Maps a verified certificate to its one role and name.
 //!
 //! A URI SAN `lockstep://<cluster>/<role>/<name>` decides if there is one. Otherwise the configured name
-//! patterns do. A certificate with no role or with several is rejected.
+//! patterns do. A certificate with no role or with several is rejected. The common name never counts, because
+//! a CA's name constraints do not apply to it.
 
 use lockstep_wire::transport::{CertificateIdentity, CertificateRole};
 
@@ -84,14 +85,22 @@ impl Roles {
     }
 
     fn match_patterns<'c>(&self, certificate: &'c Certificate) -> Result<(CertificateRole, &'c str), Error> {
-        let mut names: Vec<&String> = certificate.uris.iter().chain(&certificate.dns_names).collect();
-        // A CA that validates SANs may not validate the common name.
-        if names.is_empty() && certificate.addresses.is_empty() {
-            names.extend(&certificate.common_name);
+        let names: Vec<&String> = certificate.uris.iter().chain(&certificate.dns_names).collect();
+        if names.is_empty() {
+            return Err(Error::Invalid(
+                "has no role: it needs a DNS or URI subject alternative name (SAN), because the common name \
+                 is ignored"
+                    .to_owned(),
+            ));
         }
         let mut found = ROLES.into_iter().zip(&self.patterns).filter_map(|(role, patterns)| {
-            let is_match = |name: &&String| patterns.iter().any(|pattern| matches(pattern, name));
-            Some((role, names.iter().copied().find(is_match)?.as_str()))
+            // A name constraint covers one kind of SAN, so the other kind must not be able to imitate it.
+            let find = |names: &'c [String], is_uri: bool| {
+                let patterns = patterns.iter().filter(|pattern| pattern.contains(':') == is_uri);
+                names.iter().find(|name| patterns.clone().any(|pattern| matches(pattern, name)))
+            };
+            let name = find(&certificate.uris, true).or_else(|| find(&certificate.dns_names, false))?;
+            Some((role, name.as_str()))
         });
         match (found.next(), found.next()) {
             (Some(only), None) => Ok(only),

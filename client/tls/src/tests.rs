@@ -1,6 +1,7 @@
 //! In-memory handshakes between real client and server configurations.
 
 mod files;
+mod identity;
 
 use std::fs;
 use std::path::PathBuf;
@@ -153,11 +154,11 @@ fn certificate_has_exactly_one_role() {
     let certificate = |names: &str| {
         let (uris, dns_names) =
             names.split_whitespace().map(str::to_owned).partition(|it| it.contains("://"));
-        Certificate { uris, dns_names, common_name: Some("db-9.corp".to_owned()), ..template.clone() }
+        Certificate { uris, dns_names, ..template.clone() }
     };
     for (names, expected) in [
         ("other db-1.corp", Some((Node, "db-1.corp"))),
-        ("", Some((Node, "db-9.corp"))),
+        ("", None),
         ("spiffe://corp/proxy/a", Some((Proxy, "spiffe://corp/proxy/a"))),
         ("pay.apps.corp", Some((Client, "pay.apps.corp"))),
         ("db-1.corp lockstep://prod/client/a", Some((Client, "a"))),
