@@ -141,8 +141,8 @@ impl Tally {
     }
 }
 
-/// Hashes a name. The hash is not cryptographic.
-pub(crate) fn key_of(name: &str) -> u64 {
+/// Hashes a name. The hash is not cryptographic, and namespaces with the same one share their quotas.
+pub fn key_of(name: &str) -> u64 {
     digest::bytes(name.as_bytes())
 }
 

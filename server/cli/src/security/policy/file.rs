@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use lockstep_client::internal::abbreviate;
+use lockstep_core::table::key_of;
 use lockstep_wire::Name;
 use lockstep_wire::limit::{POLICY_BYTES_MAX, PRINCIPAL_BYTES_MAX};
 use lockstep_wire::policy::{
@@ -78,6 +79,7 @@ fn compile(text: &str) -> Result<Policy, Located> {
     for (name, table) in any.into_iter().chain(named) {
         add_namespace(&mut policy, name, table)?;
     }
+    check_namespace_hashes(&file)?;
     // An empty file is more likely a failed template or redirection than an intent to deny all access.
     if policy.principals.is_empty() {
         return Err((
@@ -86,6 +88,24 @@ fn compile(text: &str) -> Result<Policy, Located> {
         ));
     }
     Ok(policy)
+}
+
+/// A cell counts usage by the hash of a namespace. `Policy::decode` cannot check this, because a logged
+/// policy must always replay.
+fn check_namespace_hashes(file: &PolicyFile) -> Result<(), Located> {
+    // The unlisted namespaces count their writes under "*", even if the file omits it.
+    let mut names = BTreeMap::from([(key_of(ANY_NAMESPACE), ANY_NAMESPACE)]);
+    for key in file.namespaces.keys() {
+        let name = key.get_ref();
+        let other = *names.entry(key_of(name)).or_insert(name);
+        if other != name {
+            let problem = format!(
+                "this name has the same hash as {other}, so they would share their quotas; rename one of them"
+            );
+            return Err(at(key, problem));
+        }
+    }
+    Ok(())
 }
 
 /// Checks the syntax of a principal's name.
@@ -147,8 +167,9 @@ fn add_namespace(policy: &mut Policy, key: &Text, table: &NamespaceTable) -> Res
             principal_name(grantee.get_ref()).map_err(|problem| at(grantee, problem))?;
             let unknown =
                 || at(grantee, format!("unknown principal; add [principals.{:?}]", grantee.get_ref()));
-            let principal =
-                policy.principals.get_mut(&PrincipalId::of(grantee.get_ref())).ok_or_else(unknown)?;
+            let principal = policy.principals.get_mut(&PrincipalId::of(grantee.get_ref()));
+            // An unlisted name can have the hash of a listed one.
+            let principal = principal.filter(|it| it.name == *grantee.get_ref()).ok_or_else(unknown)?;
             principal.grants.insert(name.clone(), permission);
         }
     }
@@ -287,5 +308,13 @@ mod tests {
                 parse(&VALID.replacen(from, to, 1).replace("HASH", &token.hash().to_string())).unwrap_err();
             assert!(error.starts_with(expected) && !error.contains(token.expose()), "{to}: {error}");
         }
+    }
+
+    #[test]
+    fn namespaces_with_the_same_hash_are_refused() {
+        let text = "[principals.anonymous]\n[namespaces.billing]\n[namespaces.shop-ci-3p4neaaawr4iib4]";
+        let expected = "line 3: this name has the same hash as billing, so they would share their quotas; \
+            rename one of them";
+        assert_eq!(parse(text), Err(expected.to_owned()));
     }
 }
