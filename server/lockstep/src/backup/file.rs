@@ -310,4 +310,16 @@ mod tests {
         );
         assert!(open_error(&[&valid[..], b"x"].concat()).contains("after the end of the backup"));
     }
+
+    #[test]
+    fn crafted_address_has_no_control_characters() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut encoder = BackupEncoder::new(Vec::new(), &header()).unwrap();
+        encoder.begin(CellId(0));
+        encoder.write(id(9), true, b"state").unwrap();
+        let nodes = ["[::1]:7400", "a\x1b[2J\n\u{9b}:1"].map(str::to_owned);
+        std::fs::write(&file, encoder.finish(&nodes.into()).unwrap()).unwrap();
+        let expected = ["[::1]:7400", r"a\u{1b}[2J\n\u{9b}:1"].map(str::to_owned);
+        assert_eq!(BackupFile::open(file.path()).unwrap().nodes(), &expected.into());
+    }
 }

@@ -336,7 +336,9 @@ impl Index {
                 }
                 let address =
                     String::from_utf8(bytes).ok().filter(|it| crc32fast::hash(it.as_bytes()) == number);
-                index.nodes.insert(address.ok_or(BackupError::CorruptRecord { offset })?);
+                let address = address.ok_or(BackupError::CorruptRecord { offset })?;
+                // Commands print the addresses. Escaping changes none that could be dialed.
+                index.nodes.insert(address.escape_debug().to_string());
                 offset = start + length;
                 continue;
             }
