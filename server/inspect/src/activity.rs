@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use self::incidents::Incident;
 use crate::table;
-use crate::workers::{self, Worker, Workers};
+use crate::workers::{self, Condition, Worker, Workers};
 
 /// A namespace with this much of its cell sorts before the busy ones, because a leak is idle once it is
 /// refused.
@@ -69,6 +69,37 @@ impl CellActivity {
         };
         overview
     }
+}
+
+/// Drops workers until they and their incidents take at most `bytes_max` in [`Activity::as_json`].
+pub fn limit_workers(cells: &mut [CellActivity], bytes_max: usize) {
+    share_bytes(cells.iter_mut().map(|cell| &mut cell.workers).collect(), bytes_max);
+}
+
+/// Gives each cell an equal share, and passes on what the cells with fewer workers do not use. A cell keeps
+/// its faulty workers first.
+fn share_bytes(mut cells: Vec<&mut Workers>, mut bytes_left: usize) {
+    cells.sort_by_key(|workers| workers.list.len());
+    for (cells_left, workers) in (1..=cells.len()).rev().zip(cells) {
+        let bytes_for_others = bytes_left - bytes_left / cells_left;
+        workers.list.sort_by_key(|worker| worker.condition == Condition::Ok);
+        let mut kept = 0;
+        for bytes in workers.list.iter().map(json_bytes) {
+            if bytes_for_others + bytes > bytes_left {
+                break;
+            }
+            bytes_left -= bytes;
+            kept += 1;
+        }
+        workers.is_partial |= kept < workers.list.len();
+        workers.list.truncate(kept);
+    }
+}
+
+/// Returns the size of a worker's row and incident, each with its comma.
+fn json_bytes(worker: &Worker) -> usize {
+    let incident = incidents::of_worker(worker).map(|incident| incident.as_json());
+    incident.into_iter().chain([worker.as_json()]).map(|row| row.to_string().len() + 1).sum()
 }
 
 /// A namespace's row, with its rates per second.

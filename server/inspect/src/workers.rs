@@ -11,6 +11,9 @@ use serde_json::{Value, json};
 
 use crate::text::format_ranges;
 
+/// The size of a page of ordinary registrations. A tenant can make one about six times as large.
+const PAGE_BYTES: usize = 32 * 1024;
+
 /// Whether a worker needs attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
@@ -129,26 +132,31 @@ impl Worker {
 /// The workers that a cell reported.
 #[derive(Debug, Default)]
 pub struct Workers {
-    /// In the order in which they joined.
+    /// [`read`] lists them in the order in which they joined.
     pub list: Vec<Worker>,
-    /// Whether the page limit may have left some out.
+    /// Whether a limit may have left some out.
     pub is_partial: bool,
 }
 
-/// Reads the workers at or below `path`, or all readable ones if it is empty. A page has up to 128.
+/// Reads the workers at or below `path`, or all readable ones if it is empty. A page has up to 128. One
+/// with unusually large names or values counts as several of the `pages_max`.
 ///
 /// # Errors
 /// Fails if the path is invalid or not readable, or the cell is unavailable.
 pub async fn read(client: &Client, cell: CellId, path: &str, pages_max: usize) -> Result<Workers, Error> {
     let mut pages = client.diagnose(cell, Topic::Registrations { path: path.to_owned() });
     let mut list = Vec::new();
-    for _ in 0..pages_max {
+    let mut pages_left = pages_max;
+    while pages_left > 0 {
         let Some(page) = pages.next_diagnosis().await? else {
             return Ok(Workers { list, is_partial: false });
         };
+        let mut bytes: usize = 0;
         if let Findings::Registrations(rows) = page.findings() {
+            bytes = rows.iter().map(|row| row.lock.len() + row.client_id.len() + row.value.len()).sum();
             list.extend(rows.iter().filter_map(|row| Worker::from_row(cell, &row)));
         }
+        pages_left = pages_left.saturating_sub(bytes.div_ceil(PAGE_BYTES).max(1));
     }
     Ok(Workers { list, is_partial: true })
 }

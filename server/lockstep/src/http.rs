@@ -9,11 +9,14 @@
 //! - `/`, `/assets` and `/api`: the dashboard, which follows the policy.
 //!
 //! The server runs on its own thread and shards reply between iterations, so HTTP clients cannot stall them.
+//! The metrics and the dashboard each have a further thread, so that no probe waits for their work.
 //! The other endpoints need no identity and expose no lock names, session ids or client ids.
 
 mod credentials;
 mod dashboard;
 mod exposition;
+mod problem;
+mod worker;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -40,6 +43,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, Semaphore, watch};
 
 pub(crate) use self::exposition::process_registry;
+use self::problem::Problem;
+use self::worker::{Caller, Worker};
 
 /// Buffer limit per connection, which also limits the size of a request's headers.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
@@ -62,10 +67,10 @@ pub(crate) fn bind(address: SocketAddr) -> Result<TcpListener, NodeError> {
     listener.map_err(|source| NodeError::Listen { address, source })
 }
 
-/// Serves HTTP on a background thread until the process exits. Plaintext requests may name one of `hosts`.
+/// Serves HTTP on background threads until the process exits. Plaintext requests may name one of `hosts`.
 /// `client` is the address of the node's client port.
 ///
-/// Fails if the thread or its runtime cannot be created.
+/// Fails if a thread or its runtime cannot be created.
 pub(crate) fn serve(
     listener: TcpListener,
     handle: StatusHandle,
@@ -77,7 +82,9 @@ pub(crate) fn serve(
     let ingress = Arc::clone(&handle.ingress);
     let is_tls = ingress.tls_state().is_some_and(|state| state.http_port.is_some());
     let guard = Guard { is_tls, hosts: hosts.into(), setting: "listen.http_hosts" };
-    let scrapes = Arc::new(Mutex::default());
+    let scrapes =
+        Arc::new(Scrapes { worker: Worker::start("metrics").map_err(kernel)?, turn: Mutex::default() });
+    let dashboard = dashboard::routes(handle.clone(), client, Worker::start("dashboard").map_err(kernel)?);
     let routes = Router::new()
         .route(
             "/metrics",
@@ -88,7 +95,7 @@ pub(crate) fn serve(
         .route("/livez", on(PROBE_METHODS, livez))
         .route("/readyz", on(PROBE_METHODS, readyz))
         .route("/version", get(version))
-        .merge(dashboard::routes(handle.clone(), client))
+        .merge(dashboard)
         .layer(middleware::from_fn_with_state(guard, guard::filter))
         .layer(middleware::map_response(dashboard::allow_own_files))
         .with_state(handle);
@@ -184,27 +191,46 @@ async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, routes: Rout
     let _ = http.serve_connection(TokioIo::new(stream), service).await;
 }
 
-/// `scrapes` admits one at a time, so that a flood of scrapes can neither delay a probe nor load the shards.
-///
+/// Where scrapes run.
+struct Scrapes {
+    worker: Worker,
+    /// Admits one at a time, so that a flood of scrapes cannot load the shards.
+    turn: Mutex<()>,
+}
+
 /// Rejected credentials hide only the namespaces. A revoked token must not silence the cluster's alerts.
 async fn metrics(
     handle: StatusHandle,
     transport: Transport,
     headers: HeaderMap,
-    scrapes: Arc<Mutex<()>>,
-) -> impl IntoResponse {
+    scrapes: Arc<Scrapes>,
+) -> Result<impl IntoResponse, Problem> {
+    // Probes share this query, so it must not wait for the worker's thread.
     let statuses = handle.statuses().await;
-    let _turn = scrapes.lock().await;
-    tokio::task::yield_now().await;
     let tls = handle.ingress.tls_state();
-    let mut namespaces = None;
-    if let Ok(token) = credentials::check(&transport, &headers, tls.as_deref()) {
-        // The rules of a TLS cluster apply even if its HTTP port is plaintext.
-        let scraper = Scraper { transport: Transport { is_encrypted: tls.is_some(), ..transport }, token };
-        namespaces = Some(handle.namespaces(&scraper, &statuses).await);
-    }
-    let text = exposition::write(&handle, &statuses, namespaces);
-    ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text)
+    let token = credentials::check(&transport, &headers, tls.as_deref());
+    let caller = Caller::new(&transport, token.as_ref().ok().and_then(Option::as_ref));
+    let presenter = credentials::presenter(&transport, &headers);
+    // The rules of a TLS cluster apply even if its HTTP port is plaintext.
+    let transport = Transport { is_encrypted: tls.is_some(), ..transport };
+    let shared = Arc::clone(&scrapes);
+    let scrape = async move {
+        let _turn = shared.turn.lock().await;
+        let namespaces = match token {
+            Ok(token) => Ok(handle.namespaces(&Scraper { transport, token }, &statuses).await),
+            Err(detail) => Err(detail),
+        };
+        let refusal = match &namespaces {
+            Ok(cells) => cells.iter().find_map(|cell| cell.namespaces.as_ref().err()).map(String::as_str),
+            Err(detail) => Some(*detail),
+        };
+        if let Some((from, detail)) = presenter.zip(refusal) {
+            handle.ingress.report_http_refusal("metrics", from, detail);
+        }
+        exposition::write(&handle, &statuses, namespaces.ok())
+    };
+    let text = scrapes.worker.run(caller, scrape).await?;
+    Ok(([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text))
 }
 
 /// The description of a check that passed or failed.

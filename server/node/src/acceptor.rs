@@ -138,6 +138,11 @@ impl Ingress {
         self.reporter().tls_failed(port, from, reason);
     }
 
+    /// Adds a refused request of the HTTP port to the audit log, with a rate limit for each `action`.
+    pub fn report_http_refusal(&self, action: &'static str, from: SocketAddr, detail: &str) {
+        self.reporter().http_refused(action, from, detail);
+    }
+
     /// Sets the warning that the cells report in their status. An empty one clears it.
     pub fn set_backup_warning(&self, text: &str, is_rolled_back: bool) {
         for mailbox in self.mailboxes.iter() {

@@ -27,6 +27,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 enum Kind {
     Unauthenticated,
     Refused(PrincipalId, AuditOutcome),
+    /// Split by action, so that a scraper with a revoked token does not hide the dashboard's refusals.
+    HttpRefused(&'static str),
     ProtocolError,
     HandshakeRejected,
     HandshakeTimeout,
@@ -111,6 +113,15 @@ impl Reporter {
         cause.write(reason.as_bytes());
         if let Some(suppressed) = self.admit(Kind::TlsFailed(cause.finish() % 32), Instant::now()) {
             tracing::warn!(port, %from, reason, suppressed, "rejected connection");
+        }
+    }
+
+    /// Logs a refused request of the HTTP port.
+    pub(crate) fn http_refused(&mut self, action: &'static str, from: SocketAddr, detail: &str) {
+        if let Some(suppressed) = self.admit(Kind::HttpRefused(action), Instant::now()) {
+            let node = self.node;
+            let outcome = "denied";
+            tracing::info!(target: "audit", %node, %from, action, outcome, detail, suppressed, "audit");
         }
     }
 

@@ -1,7 +1,7 @@
 //! One caller's connection: the TLS handshake, the caller's identity, and the reasons to close it.
 
 use std::future::poll_fn;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -25,6 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tonic::Code;
 
 use crate::budget::{Account, Permit};
 use crate::concurrency::{Concurrency, Observed};
@@ -49,12 +50,29 @@ pub(crate) struct Connection {
     pub(crate) concurrency: Arc<Concurrency>,
     pub(crate) meter: Arc<Meter>,
     pub(crate) out_of_memory: Notify,
+    remote: SocketAddr,
     entry: Entry,
     /// Completed by the first caller that a cell accepts.
     owned: Once,
 }
 
 impl Connection {
+    /// Counts an error, and returns it. A refusal is also logged, because no node knows the caller's address.
+    pub(crate) fn failed(&self, problem: impl Into<Problem>) -> Problem {
+        let problem = self.shared.metrics.failed(problem);
+        let is_logged = match problem.code {
+            Code::Unauthenticated => self.shared.unauthenticated_line.allow(),
+            Code::PermissionDenied => self.shared.denied_line.allow(),
+            _ => false,
+        };
+        if is_logged {
+            let from = self.remote;
+            let detail = problem.detail.as_str();
+            tracing::info!(target: "audit", %from, action = "proxy", outcome = "denied", detail, "audit");
+        }
+        problem
+    }
+
     /// Records that a cell accepted the caller of `permit`.
     ///
     /// A connection belongs to the flow of its host until then, and afterwards to that of its first such
@@ -157,6 +175,7 @@ async fn serve_established(
         peer,
         concurrency: Arc::default(),
         out_of_memory: Notify::new(),
+        remote,
         entry,
         owned: Once::new(),
     });

@@ -290,7 +290,7 @@ fn finish(
     permit: Option<Arc<Permit>>,
     slot: Slot,
 ) -> Response<Reply> {
-    let mut response = match result.map_err(|problem| connection.shared.metrics.failed(problem)) {
+    let mut response = match result.map_err(|problem| connection.failed(problem)) {
         Ok(response) => response,
         Err(problem) if is_grpc => tonic::Status::from(problem).into_http(),
         Err(problem) => problem.into_response(),
@@ -392,7 +392,7 @@ fn check_origin(shared: &Shared, uri: &http::Uri, headers: &http::HeaderMap) -> 
 fn wrong_method(connection: &Connection, allowed: &'static str) -> Response {
     let problem =
         Problem::malformed(StatusCode::METHOD_NOT_ALLOWED, format!("this path allows only {allowed}"));
-    ([(header::ALLOW, allowed)], connection.shared.metrics.failed(problem)).into_response()
+    ([(header::ALLOW, allowed)], connection.failed(problem)).into_response()
 }
 
 /// Reads a stream's input as it arrives, so that it is charged even while the caller reads no responses.

@@ -82,6 +82,8 @@ pub(crate) struct Shared {
     pub(crate) router: Router,
     /// Becomes `true` when the shutdown starts. The shutdown ends when no receiver is left.
     pub(crate) shutting_down: watch::Sender<bool>,
+    pub(crate) unauthenticated_line: Throttle,
+    pub(crate) denied_line: Throttle,
     handshake_warning: Throttle,
     eviction_warning: Throttle,
     victim_warning: Throttle,
@@ -131,6 +133,8 @@ impl Proxy {
             scrapes: Turns::default(),
             metrics,
             shutting_down: watch::Sender::new(false),
+            unauthenticated_line: Throttle::default(),
+            denied_line: Throttle::default(),
             handshake_warning: Throttle::default(),
             eviction_warning: Throttle::default(),
             victim_warning: Throttle::default(),

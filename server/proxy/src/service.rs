@@ -53,7 +53,7 @@ impl Api {
 
     /// Counts an error, and returns it.
     pub(crate) fn failed(&self, problem: impl Into<Problem>) -> Problem {
-        self.connection.shared.metrics.failed(problem)
+        self.connection.failed(problem)
     }
 
     async fn open_session(&self, request: v1::OpenSessionRequest) -> Result<v1::OpenSessionResponse> {

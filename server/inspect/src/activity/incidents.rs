@@ -184,7 +184,7 @@ fn describe_expiries(row: &UsageRow<'_>, is_empty: impl Fn(&str) -> bool) -> Opt
     }
 }
 
-fn of_worker(worker: &Worker) -> Option<Incident> {
+pub(super) fn of_worker(worker: &Worker) -> Option<Incident> {
     let kind = if worker.condition == Condition::Stuck { Kind::WorkerStuck } else { Kind::WorkerSilent };
     Some(Incident {
         kind,

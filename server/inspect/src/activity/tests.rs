@@ -82,3 +82,29 @@ fn stuck_and_silent_workers_are_named() {
     ];
     assert_eq!(report(&[], &workers.collect::<Vec<_>>()), expected);
 }
+
+fn worker(value: &str) -> Worker {
+    let row = RegistrationRow {
+        lock: "/ls/a/g/members",
+        session: SessionId(1),
+        client_id: "web/7",
+        value: value.as_bytes(),
+        ttl_ms: 10_000,
+        silence_ms: 0,
+    };
+    Worker::from_row(CellId(0), &row).unwrap()
+}
+
+#[test]
+fn crowded_cell_keeps_its_faulty_workers_and_displaces_no_other_cell() {
+    let healthy = worker("count=4");
+    let stuck = worker("count=4 stuck=1");
+    let mut crowded = Workers { list: vec![healthy.clone(); 100], is_partial: false };
+    crowded.list.push(stuck.clone());
+    let mut small = Workers { list: vec![healthy.clone(); 3], is_partial: false };
+    let mut empty = Workers::default();
+    share_bytes(vec![&mut crowded, &mut small, &mut empty], 20 * json_bytes(&healthy) + json_bytes(&stuck));
+    assert_eq!([crowded.list.len(), small.list.len()], [18, 3]);
+    assert_eq!([crowded.is_partial, small.is_partial, empty.is_partial], [true, false, false]);
+    assert_eq!(crowded.list[0].condition, Condition::Stuck);
+}

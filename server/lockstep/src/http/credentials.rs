@@ -1,5 +1,7 @@
 //! The credentials of a dashboard request or a scrape. The cells decide what they permit.
 
+use std::net::SocketAddr;
+
 use axum::http::{HeaderMap, header};
 use lockstep_tls::ServerState;
 use lockstep_wire::policy::BearerToken;
@@ -27,4 +29,12 @@ pub(super) fn check(
         None if tls.is_some_and(|tls| tls.requires_client_cert) => Err("a client certificate is required"),
         Some(_) | None => Ok(token),
     }
+}
+
+/// Returns the address of a request that presents credentials. Only its refusal is worth logging, because
+/// anonymous scrapes are permitted, and every visit to the dashboard starts anonymously.
+pub(super) fn presenter(transport: &Transport, headers: &HeaderMap) -> Option<SocketAddr> {
+    transport
+        .remote
+        .filter(|_| transport.certificate.is_some() || headers.contains_key(header::AUTHORIZATION))
 }

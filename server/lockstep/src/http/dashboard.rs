@@ -9,16 +9,18 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::middleware::{self, Next};
+use axum::response::Response;
 use axum::routing::get;
 use lockstep_client::Error;
 use lockstep_client::admin::{Listing, PageRows, SessionSummary, StatusInfo};
-use lockstep_inspect::activity::{Activity, CellActivity};
+use lockstep_inspect::activity::{Activity, CellActivity, limit_workers};
 use lockstep_inspect::cluster::{Cluster, query_any_cell};
 use lockstep_inspect::json::{blocked_json, lock_summary_json, session_json};
 use lockstep_inspect::{health, history};
+use lockstep_net::Turns;
 use lockstep_node::status::StatusHandle;
 use lockstep_wire::diagnosis::Overview;
 use lockstep_wire::transport::Transport;
@@ -27,6 +29,9 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use self::viewers::{Viewer, Viewers, hello_token, lock};
+use super::credentials;
+use super::problem::{Problem, json_response};
+use super::worker::{Caller, Worker};
 
 /// Allows only the dashboard's own files, and no DOM API that parses HTML.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src \
@@ -52,6 +57,8 @@ const HELD_LOCKS: usize = 50;
 const HELD_PAGES_MAX: usize = 8;
 /// Number of pages of partition workers that a refresh reads from each cell.
 const WORKER_PAGES_MAX: usize = 16;
+/// Size of the workers and their incidents in an overview. It fits about 2,500 ordinary workers.
+const WORKER_BYTES_MAX: usize = 512 * 1024;
 /// Time between health checks, each of which connects to every replica.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,6 +69,10 @@ const HEALTH_AGE_MAX: Duration = Duration::from_secs(15);
 struct Dashboard {
     handle: StatusHandle,
     viewers: Viewers,
+    /// Runs the API's requests, and the viewers' connections.
+    worker: Worker,
+    /// Lets the other requests proceed between the rendering of two overviews.
+    renderings: Turns,
     health: Mutex<LatestHealth>,
 }
 
@@ -72,51 +83,51 @@ struct LatestHealth {
     is_running: bool,
 }
 
-/// An error response.
-#[derive(Debug)]
-struct Problem(StatusCode, String);
-
-impl From<Error> for Problem {
-    fn from(error: Error) -> Problem {
-        match error {
-            Error::Rejected { status: Status::Unauthenticated, detail, .. } => {
-                Problem(StatusCode::UNAUTHORIZED, detail)
-            }
-            Error::Rejected { status: Status::Denied, detail, .. } => Problem(StatusCode::FORBIDDEN, detail),
-            Error::Invalid { detail, .. } => Problem(StatusCode::BAD_REQUEST, detail),
-            Error::Unavailable { last_error, .. } => Problem(
-                StatusCode::SERVICE_UNAVAILABLE,
-                format!("no reply from the cell's leader ({last_error})"),
-            ),
-            other => Problem(StatusCode::SERVICE_UNAVAILABLE, other.to_string()),
-        }
-    }
-}
-
-impl IntoResponse for Problem {
-    fn into_response(self) -> Response {
-        let challenge =
-            (self.0 == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
-        (self.0, challenge, json_response(&json!({ "error": self.1 }))).into_response()
-    }
-}
-
 /// Returns the routes of a node whose client port listens on `client`.
-pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr) -> Router<S> {
+pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr, worker: Worker) -> Router<S> {
     if client.ip().is_unspecified() {
         client.set_ip(if client.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
     let viewers_max = handle.ingress.descriptors.dashboard_connections / usize::from(handle.cells);
     let viewers = Viewers::new(client, viewers_max.clamp(2, 16));
+    let dashboard = Arc::new(Dashboard {
+        handle,
+        viewers,
+        worker,
+        renderings: Turns::default(),
+        health: Mutex::default(),
+    });
     let mut routes = Router::new()
         .route("/api/overview", get(overview))
         .route("/api/lock", get(lock_page))
-        .route("/api/holds", get(holds));
+        .route("/api/holds", get(holds))
+        .route_layer(middleware::from_fn_with_state(Arc::clone(&dashboard), run_on_worker));
     for (path, content_type, text) in FILES {
         let headers = [(header::CONTENT_TYPE, content_type), (header::CACHE_CONTROL, "no-cache")];
         routes = routes.route(path, get(async move || (headers, text)));
     }
-    routes.with_state(Arc::new(Dashboard { handle, viewers, health: Mutex::default() }))
+    routes.with_state(dashboard)
+}
+
+/// Passes a request of the API to the dashboard's thread, and logs it if it is refused.
+async fn run_on_worker(
+    State(dashboard): State<Arc<Dashboard>>,
+    Extension(transport): Extension<Transport>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let ingress = &dashboard.handle.ingress;
+    let token = credentials::check(&transport, request.headers(), ingress.tls_state().as_deref());
+    let caller = Caller::new(&transport, token.ok().flatten().as_ref());
+    let presenter = credentials::presenter(&transport, request.headers());
+    let response = dashboard.worker.run(caller, next.run(request)).await?;
+    if let Some(from) = presenter
+        && let Some(Problem(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, detail)) =
+            response.extensions().get()
+    {
+        ingress.report_http_refusal("dashboard", from, detail);
+    }
+    Ok(response)
 }
 
 /// Replaces the port's policy, which allows no scripts, for the dashboard's page.
@@ -188,6 +199,7 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         }
         other => other.ok().map(|(_, identity)| identity),
     };
+    dashboard.renderings.wait().await;
     let mut cells = Vec::new();
     let mut activities = Vec::new();
     for (cell, reply) in replies {
@@ -201,6 +213,7 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
             Err(problem) => return Err(problem),
         });
     }
+    limit_workers(&mut activities, WORKER_BYTES_MAX);
     let principal = identity.as_ref().and_then(|info| info.policy.principals.values().next());
     let tls = dashboard.handle.ingress.tls_state();
     Ok(json_response(&json!({
@@ -273,9 +286,4 @@ fn cell_json(cell: CellId, status: &StatusInfo, overview: &Overview<'_>) -> Valu
         "blocked": overview.blocked.iter().map(|row| blocked_json(cell, &row)).collect::<Value>(),
         "late": late.collect::<Value>(),
     })
-}
-
-fn json_response(json: &Value) -> Response {
-    let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-    (headers, json.to_string()).into_response()
 }

@@ -46,6 +46,7 @@ mod stopping;
 #[path = "../support/lib.rs"]
 mod support;
 mod tls;
+mod viewers;
 mod wal;
 mod watching;
 

@@ -61,7 +61,8 @@ pub struct Scraper {
 impl Scraper {
     pub(crate) fn read(&self, id: CellId, cell: &Cell) -> CellReport {
         let token = self.token.as_ref().map_or("", BearerToken::expose);
-        CellReport { cell: id, namespaces: cell.report_namespaces(&self.transport, token.as_bytes()).ok() }
+        let namespaces = cell.report_namespaces(&self.transport, token.as_bytes());
+        CellReport { cell: id, namespaces: namespaces.map_err(|rejection| rejection.detail) }
     }
 }
 
@@ -70,8 +71,8 @@ impl Scraper {
 pub struct CellReport {
     /// The cell.
     pub cell: CellId,
-    /// `None` if the cell rejected the credentials.
-    pub namespaces: Option<Vec<NamespaceReport>>,
+    /// An error says why the cell rejected the credentials.
+    pub namespaces: Result<Vec<NamespaceReport>, String>,
 }
 
 /// A shard's inbox for other threads.

@@ -14,8 +14,8 @@ use lockstep_wire::policy::Delegation;
 use lockstep_wire::transport::Transport;
 use tokio::sync::Semaphore;
 
-use super::Problem;
 use crate::http::credentials;
+use crate::http::problem::Problem;
 
 /// How long a call to a cell may take. A refresh shows the other cells if one is unavailable.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);

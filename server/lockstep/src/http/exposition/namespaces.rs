@@ -18,7 +18,7 @@ const LABEL: &str = "lock_namespace";
 const OTHERS: &str = "/other";
 
 pub(super) fn encode(out: &mut DescriptorEncoder<'_>, cells: Option<&[CellReport]>) -> fmt::Result {
-    let is_hidden = cells.is_none_or(|cells| cells.iter().any(|cell| cell.namespaces.is_none()));
+    let is_hidden = cells.is_none_or(|cells| cells.iter().any(|cell| cell.namespaces.is_err()));
     let help = "Whether this scrape lacks valid credentials, and so the metrics of namespaces.";
     Series::of(is_hidden).encode(out, "namespaces_hidden", help, gauge)?;
 
