@@ -15,7 +15,7 @@
   <properties>
     <module.name>lockstep</module.name>
     <!-- .ci/java also tests the oldest supported version. -->
-    <gson.version>2.10</gson.version>
+    <gson.version>2.13.2</gson.version>
   </properties>
 
   <dependencies>
