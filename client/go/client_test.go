@@ -259,6 +259,20 @@ func TestErrorsOmitMisplacedSecrets(t *testing.T) {
 	}
 }
 
+func TestUnreadableFileNamesItsSetting(t *testing.T) {
+	for setting, config := range map[string]lockstep.Config{
+		"LOCKSTEP_TOKEN_FILE": {TokenFile: "hunter2"},
+		"LOCKSTEP_TLS_CA":     {CAFile: "hunter2"},
+		"LOCKSTEP_TLS_CERT":   {CertFile: "hunter2", KeyFile: "go.mod"},
+		"LOCKSTEP_TLS_KEY":    {CertFile: "go.mod", KeyFile: "hunter2"},
+	} {
+		_, err := lockstep.New(config)
+		if err == nil || !strings.Contains(err.Error(), setting) || !strings.Contains(err.Error(), "takes the path") {
+			t.Errorf("got %v, want an error that says that %s takes a path", err, setting)
+		}
+	}
+}
+
 func TestInvalidArgumentsStateWhatIsValid(t *testing.T) {
 	client, name := setUp(t)
 	create := func(config lockstep.Config) error { return errorOf(lockstep.New(config)) }

@@ -159,9 +159,9 @@ func (c Config) tlsAdvice() string {
 func withoutPath(err error) error {
 	var pathError *fs.PathError
 	if errors.As(err, &pathError) {
-		return pathError.Err
+		err = pathError.Err
 	}
-	return err
+	return fmt.Errorf("%w; the setting takes the path of a readable file, not its contents", err)
 }
 
 // token returns the current bearer token, or "" if none is configured.

@@ -63,11 +63,11 @@ func (c Config) loadCertificate() (*tls.Certificate, error) {
 	}
 	chain, err := readPEM(c.CertFile)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("LOCKSTEP_TLS_CERT or Config.CertFile: %w", err)
 	}
 	key, err := readPEM(c.KeyFile)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("LOCKSTEP_TLS_KEY or Config.KeyFile: %w", err)
 	}
 	certificate, err := tls.X509KeyPair(chain, key)
 	return &certificate, err

@@ -10,7 +10,14 @@ from pathlib import Path
 import pytest
 
 from conftest import BINARY
-from lockstep import Client, PermissionDeniedError, QuotaExceededError, Tls, UnavailableError
+from lockstep import (
+    Client,
+    InvalidRequestError,
+    PermissionDeniedError,
+    QuotaExceededError,
+    Tls,
+    UnavailableError,
+)
 
 NAME = "/ls/shop/job"
 
@@ -85,6 +92,13 @@ def test_credentials_from_the_environment(source: str, monkeypatch: pytest.Monke
     for name, value in {"TLS_CA": "certs/ca.crt", **variables[source]}.items():
         monkeypatch.setenv(f"LOCKSTEP_{name}", value)
     assert_can_lock(Client())
+
+
+def test_key_in_place_of_its_path_is_not_echoed() -> None:
+    key = Path("certs/shop.key").read_text()
+    with pytest.raises(InvalidRequestError, match="TLS key .* takes the path") as raised:
+        Client(tls=Tls("certs/ca.crt", "certs/shop.crt", key))
+    assert key.splitlines()[1] not in str(raised.value)
 
 
 def test_environment_can_be_ignored(cluster: tuple[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:

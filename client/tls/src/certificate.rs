@@ -82,7 +82,7 @@ impl Certificate {
     ///
     /// Fails if the file is unreadable or malformed, or has no certificate.
     pub fn read_all(path: &Path) -> Result<Vec<Certificate>, Error> {
-        PemFile::read(path)?.parsed()
+        PemFile::read(path, "the certificate file")?.parsed()
     }
 
     /// An error completes a sentence that starts with "the certificate".

@@ -7,15 +7,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-use crate::files::PemFile;
+use crate::files::{PemFile, unreadable};
 use crate::roles::{ClusterName, Roles};
 use crate::verifier::{Required, Verifier};
 use crate::{Error, describe};
 
+const CA: &str = "the CA bundle (--tls-ca or LOCKSTEP_TLS_CA)";
+const CERT: &str = "the TLS certificate (--tls-cert or LOCKSTEP_TLS_CERT)";
+const KEY: &str = "the TLS key (--tls-key or LOCKSTEP_TLS_KEY)";
+
 /// The files and names that a client uses for TLS. The default is plaintext.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::Args), command(about = None, long_about = None))]
-#[cfg_attr(feature = "clap", command(mut_args(ignore_empty_variable)))]
+#[cfg_attr(feature = "clap", command(mut_args(ignore_empty_variable), mut_args(hide_file_contents)))]
 #[non_exhaustive]
 pub struct ClientOptions {
     /// PEM bundle of trusted CAs. Enables TLS.
@@ -54,6 +58,14 @@ fn ignore_empty_variable(arg: clap::Arg) -> clap::Arg {
     if is_empty && arg.get_id().as_str().starts_with("tls-") { arg.env(None) } else { arg }
 }
 
+/// A file's contents may be given in place of its path. The help would show the variable's value, and the
+/// leading hyphens of PEM would make an argument look like an unknown option, which an error quotes.
+#[cfg(feature = "clap")]
+fn hide_file_contents(arg: clap::Arg) -> clap::Arg {
+    let is_file = matches!(arg.get_id().as_str(), "tls-ca" | "tls-cert" | "tls-key");
+    if is_file { arg.hide_env_values(true).allow_hyphen_values(true) } else { arg }
+}
+
 impl ClientOptions {
     /// Reads `LOCKSTEP_TLS_CA`, `_CERT`, `_KEY`, `_SERVER_NAME`, `_CLUSTER` and `_NODE_NAMES`. Empty ones are
     /// ignored.
@@ -89,9 +101,10 @@ impl ClientOptions {
         if self == ClientOptions::default() {
             return Ok(None);
         }
-        for path in [&mut self.ca, &mut self.cert, &mut self.key].into_iter().flatten() {
+        for (path, setting) in [(&mut self.ca, CA), (&mut self.cert, CERT), (&mut self.key, KEY)] {
+            let Some(path) = path else { continue };
             // Symbolic links stay unresolved, because a rotation may swap them.
-            *path = std::path::absolute(&*path).map_err(|error| Error::file(path, error))?;
+            *path = std::path::absolute(&*path).map_err(|error| unreadable(path, setting, &error))?;
         }
         self.server_name.as_deref().map(parse_host).transpose()?;
         let files = self.read()?;
@@ -107,12 +120,12 @@ impl ClientOptions {
         let Some(ca) = &self.ca else {
             return Err(Error::Invalid("TLS needs a CA bundle (--tls-ca or LOCKSTEP_TLS_CA)".to_owned()));
         };
-        PemFile::read(ca)
+        PemFile::read(ca, CA)
     }
 
     fn read_own(&self) -> Result<Option<(PemFile, PemFile)>, Error> {
         match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => Ok(Some((PemFile::read(cert)?, PemFile::read(key)?))),
+            (Some(cert), Some(key)) => Ok(Some((PemFile::read(cert, CERT)?, PemFile::read(key, KEY)?))),
             (None, None) => Ok(None),
             _ => Err(Error::Invalid("the TLS certificate and key must be set together".to_owned())),
         }

@@ -1,8 +1,9 @@
 //! Reads and parses certificate and key files.
 
+use std::ffi::OsStr;
 use std::fmt;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,13 +13,15 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 use crate::error::SUPPORTED_KEYS;
+use crate::secrets::has_secret;
 use crate::verifier::PROVIDER;
 use crate::{Certificate, Error};
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Reads a text file without its byte-order marks, which concatenation also leaves in the middle.
-pub(crate) fn read(path: &Path) -> Result<String, Error> {
+/// `setting` names the origin of `path` in an error.
+pub(crate) fn read(path: &Path, setting: &str) -> Result<String, Error> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
         Ok(len) if len as u64 > FILE_BYTES_MAX => Err(Error::file(path, "the file is larger than 4 MiB")),
@@ -27,8 +30,19 @@ pub(crate) fn read(path: &Path) -> Result<String, Error> {
             "the file has binary data, such as DER or UTF-16; convert it to ASCII text",
         )),
         Ok(_) => Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "")),
-        Err(error) => Err(Error::file(path, error)),
+        Err(error) => Err(unreadable(path, setting, &error)),
     }
+}
+
+/// Quotes only what is evidently a path, because it may be a key or token in any encoding. Those have no
+/// file name extension.
+pub(crate) fn unreadable(path: &Path, setting: &str, error: &io::Error) -> Error {
+    let is_word = |text: &OsStr| text.as_encoded_bytes().iter().all(u8::is_ascii_alphanumeric);
+    let is_file_name = path.extension().is_some_and(is_word) && !has_secret(&path.to_string_lossy());
+    if is_file_name || path.symlink_metadata().is_ok() {
+        return Error::file(path, error);
+    }
+    Error::Invalid(format!("cannot read {setting}: {error}; it takes the path of a file, not its contents"))
 }
 
 /// A file's contents. Reloads compare these, because timestamps miss quick rewrites and swapped symlinks.
@@ -46,13 +60,14 @@ impl fmt::Debug for PemFile {
 }
 
 impl PemFile {
-    /// Reads a file, which may be a concatenation of files without final newlines.
+    /// Reads a file, which may be a concatenation of files without final newlines. `setting` names the
+    /// origin of `path` in an error that cannot quote it.
     ///
     /// # Errors
     ///
     /// Fails if the file is unreadable, too large or not text.
-    pub fn read(path: &Path) -> Result<PemFile, Error> {
-        let text = read(path)?.replace("----------BEGIN ", "-----\n-----BEGIN ");
+    pub fn read(path: &Path, setting: &str) -> Result<PemFile, Error> {
+        let text = read(path, setting)?.replace("----------BEGIN ", "-----\n-----BEGIN ");
         Ok(PemFile { path: path.to_owned(), text })
     }
 

@@ -111,8 +111,8 @@ pub fn issue(ca_directory: &Path, subject: &Subject<'_>, directory: &Path) -> Re
         return Err(Error::Invalid("the name `ca` is reserved for the CA's files".to_owned()));
     }
     let ca_paths = Paths::new(ca_directory, "ca");
-    let ca_file = PemFile::read(&ca_paths.cert)?;
-    let key_file = PemFile::read(&ca_paths.key)?;
+    let ca_file = PemFile::read(&ca_paths.cert, "the CA's certificate")?;
+    let key_file = PemFile::read(&ca_paths.key, "the CA's key")?;
     let pair = ca_file.with_key(&key_file)?;
     let ca = ca_file.parsed()?.remove(0);
     let cluster = ca.cluster().ok_or_else(|| ca_file.error("not created by `lockstep cert ca`"))?;

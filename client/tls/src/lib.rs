@@ -17,6 +17,8 @@ mod inbound;
 #[cfg(any(feature = "issue", test))]
 pub mod issue;
 mod roles;
+#[doc(hidden)]
+pub mod secrets;
 #[cfg(any(feature = "server", test))]
 mod server;
 #[cfg(test)]

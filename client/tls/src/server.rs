@@ -74,13 +74,18 @@ impl ServerOptions {
     }
 
     fn read(&self) -> Result<[PemFile; 3], Error> {
-        Ok([PemFile::read(&self.ca)?, PemFile::read(&self.cert)?, PemFile::read(&self.key)?])
+        Ok([
+            PemFile::read(&self.ca, "the CA bundle (`tls.ca` or --tls-ca)")?,
+            PemFile::read(&self.cert, "the TLS certificate (`tls.cert` or --tls-cert)")?,
+            PemFile::read(&self.key, "the TLS key (`tls.key` or --tls-key)")?,
+        ])
     }
 
     fn read_deny_list(&self) -> Result<DenyList, Error> {
         let Some(path) = &self.deny_list else { return Ok(DenyList::default()) };
         let mut denied = BTreeSet::new();
-        for (number, line) in (1..).zip(files::read(path)?.lines()) {
+        let text = files::read(path, "the deny-list (`tls.deny_list` or --tls-deny-list)")?;
+        for (number, line) in (1..).zip(text.lines()) {
             let (entry, comment) = line.split_once('#').unwrap_or((line, ""));
             // Appending to a file without a final newline joins the new entry to the last comment.
             let before_fingerprint = comment.split_once(FINGERPRINT_PREFIX).map_or("", |(before, _)| before);

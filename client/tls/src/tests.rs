@@ -136,7 +136,8 @@ fn client_accepts_only_a_node_at_the_dialed_host() {
         (staging.issue(Node, "n"), "belongs to cluster"),
     ] {
         let mut state = Arc::into_inner(ca.server().state()).unwrap();
-        let [roots, cert, key] = [ca.path("bundle"), own.cert, own.key].map(|it| PemFile::read(&it).unwrap());
+        let [roots, cert, key] =
+            [ca.path("bundle"), own.cert, own.key].map(|it| PemFile::read(&it, "a file").unwrap());
         let verifier = Verifier::new(roots.roots().unwrap(), state.roles.clone(), Required::Optional);
         state.client_port = verifier.into_server_config(cert.with_key(&key).unwrap());
         assert_rejected(connect(&ca.client(None), state.into(), false), reason, "rejected the local");

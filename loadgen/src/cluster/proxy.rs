@@ -110,13 +110,13 @@ pub(crate) fn tls_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
 
 /// Builds an ordinary client's settings. The native client's accept only the certificates of nodes.
 fn tls_config(options: &TlsOptions) -> anyhow::Result<ClientConfig> {
-    let read = |path: &PathBuf| PemFile::read(path)?.chain();
+    let read = |path: &PathBuf| PemFile::read(path, "--tls-ca or --tls-cert")?.chain();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(read(options.ca.as_ref().context("TLS needs a CA bundle")?)?);
     let builder = tls_builder().with_root_certificates(roots);
     let mut config = match options.cert.as_ref().zip(options.key.as_ref()) {
         Some((cert, key)) => {
-            builder.with_client_auth_cert(read(cert)?, PemFile::read(key)?.private_key()?)?
+            builder.with_client_auth_cert(read(cert)?, PemFile::read(key, "--tls-key")?.private_key()?)?
         }
         None => builder.with_no_client_auth(),
     };

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) use lockstep_client::internal::format_label;
 use lockstep_client::internal::log;
+use lockstep_tls::secrets::redact;
 use lockstep_wire::{RequestId, SessionName};
 
 use crate::exit;
@@ -21,9 +22,10 @@ pub(crate) fn format_claimant(id: SessionName, acquire_id: RequestId) -> String 
     format!("{} {id}", if acquire_id == RequestId::LEASE { "lease" } else { "session" })
 }
 
-/// Prints a diagnostic. Write errors are ignored so that they cannot interrupt cleanup.
+/// Prints a diagnostic, without any token or private key in the input that it quotes. Write errors are
+/// ignored so that they cannot interrupt cleanup.
 pub fn print_stderr(text: &str) {
-    let line = format!("lockstep: {text}\n");
+    let line = format!("lockstep: {}\n", redact(text));
     let write = move || drop(std::io::stderr().write_all(line.as_bytes()));
     if IS_STDERR_DEFERRED.load(Ordering::Relaxed) { log::defer(write) } else { write() }
 }

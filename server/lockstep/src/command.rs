@@ -37,7 +37,7 @@ pub fn main() -> ExitCode {
         Ok(command) => command.run(),
         Err(error) => {
             // Ignore a closed output stream.
-            let _ = error.print();
+            let _ = arguments::print(&error);
             ExitCode::from(arguments::exit_code(&words, &error))
         }
     }
@@ -148,7 +148,7 @@ fn run_logged(format: logging::LogFormat, serve: impl FnOnce() -> anyhow::Result
     match outcome {
         Ok(()) => 0,
         Err(error) => {
-            tracing::error!("{error:#}");
+            tracing::error!("{}", lockstep_tls::secrets::redact(&format!("{error:#}")));
             server_exit_code(&error)
         }
     }

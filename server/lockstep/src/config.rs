@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use lockstep_io::IoMode;
 use lockstep_node::{NodeAddress, NodeConfig, ShardCpus, Timing};
 use lockstep_tls::ServerOptions;
+use lockstep_tls::secrets::{has_secret, redact};
 use serde::Deserialize;
 
 use self::cluster::ClusterTable;
@@ -186,7 +187,7 @@ pub(crate) fn load(path: &Path, arguments: &NodeArgs) -> Result<ServeConfig, Con
 fn parse(path: &Path, text: &str, arguments: &NodeArgs, host: &str) -> Result<ServeConfig, ConfigError> {
     let read = |text: &str| {
         toml::from_str::<ConfigFile>(text)
-            .map_err(|error| ConfigError::Malformed { path: path.to_owned(), message: error.to_string() })
+            .map_err(|error| ConfigError::Malformed { path: path.to_owned(), message: describe(&error) })
     };
     let invalid = |(key, reason)| ConfigError::Invalid { path: path.to_owned(), key, reason };
     let file = read(text)?;
@@ -195,6 +196,19 @@ fn parse(path: &Path, text: &str, arguments: &NodeArgs, host: &str) -> Result<Se
     let cpus = cpus.map_err(|error| invalid(("shard_cpus".to_owned(), error.to_string())))?;
     let (local, nodes) = file.cluster.check(name, arguments, cpus).map_err(invalid)?;
     check(read(&text.replace(NAME, name))?, local, nodes).map_err(invalid)
+}
+
+/// The parser quotes the offending line and value, which may be a misplaced secret.
+fn describe(error: &toml::de::Error) -> String {
+    let message = error.to_string();
+    if !has_secret(&message) {
+        return message;
+    }
+    format!(
+        "{}\nno setting takes a secret: `admins` lists hashes from `lockstep token hash`, and `tls.key` \
+         takes the path of a file",
+        redact(message.trim_end())
+    )
 }
 
 fn invalid<T>(key: impl Into<String>, reason: impl Into<String>) -> Result<T, InvalidKey> {

@@ -47,11 +47,22 @@ impl Credentials {
     /// Fails if the file is unreadable or the token is malformed.
     pub fn load_token(&mut self, file: Option<&Path>) -> Result<(), Error> {
         let var = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        let file_source = if file.is_some() { "the token file" } else { "the file in LOCKSTEP_TOKEN_FILE" };
+        let file_source = if file.is_some() {
+            "the token file (--token-file or token_file)"
+        } else {
+            "the file in LOCKSTEP_TOKEN_FILE"
+        };
         let file = file.map(Path::to_owned).or_else(|| var("LOCKSTEP_TOKEN_FILE").map(PathBuf::from));
         // Errors omit the path, in case it is the token itself.
         let (source, token) = match (file, var("LOCKSTEP_AUTH_TOKEN")) {
-            (Some(file), _) => (file_source, TokenSource::from_file(&file)),
+            (Some(file), _) => {
+                let explain = |error: io::Error| {
+                    let advice =
+                        if file.exists() { "" } else { "; it takes the path of a file, not a token" };
+                    io::Error::other(format!("{error}{advice}"))
+                };
+                (file_source, TokenSource::from_file(&file).map_err(explain))
+            }
             (None, Some(text)) => {
                 ("LOCKSTEP_AUTH_TOKEN", text.to_string_lossy().parse().map_err(io::Error::other))
             }

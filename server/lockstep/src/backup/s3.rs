@@ -128,7 +128,7 @@ fn builder_from_env() -> Result<AmazonS3Builder, String> {
         .with_allow_http(is_plaintext)
         .with_no_system_certificates(is_plaintext && var("AWS_ACCESS_KEY_ID").is_some());
     if let Some(file) = var("AWS_CA_BUNDLE") {
-        let roots = PemFile::read(file.as_ref()).and_then(|pem| pem.chain());
+        let roots = PemFile::read(file.as_ref(), "the CA bundle").and_then(|pem| pem.chain());
         for root in roots.map_err(|error| format!("AWS_CA_BUNDLE: {error}"))? {
             let root = Certificate::from_der(&root).map_err(|error| format!("AWS_CA_BUNDLE: {error}"))?;
             options = options.with_root_certificate(root);

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use lockstep_node::status::StatusHandle;
 use lockstep_node::{BackupStats, NodeError};
 use lockstep_tls::ServerOptions;
+use lockstep_tls::secrets::has_secret;
 use lockstep_wire::CellId;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
@@ -70,6 +71,10 @@ impl BackupConfig {
     ) -> Result<BackupConfig, String> {
         let table: BackupTable =
             table.try_into().map_err(|error| error.to_string().trim().replace('\n', " "))?;
+        // The path becomes an argument of a process, which every user of the host can see.
+        if table.token_file.as_ref().is_some_and(|path| has_secret(&path.to_string_lossy())) {
+            return Err("`token_file` takes the path of a file, not the token itself".to_owned());
+        }
         let url: ObjectUrl = table.url.parse().map_err(|message| format!("`url`: {message}"))?;
         let prefix = url.join("");
         let duration = |key: &str, text: Option<&str>| {

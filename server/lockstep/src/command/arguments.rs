@@ -1,10 +1,13 @@
 //! The top-level command line: help grouped by task, and connection options before the subcommand.
 
 use std::ffi::OsString;
+use std::io::{self, Write};
+use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Args, FromArgMatches, Subcommand};
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 use lockstep_cli::{ClusterArgs, exit};
+use lockstep_tls::secrets::{has_secret, redact};
 
 use super::Command;
 
@@ -65,6 +68,7 @@ fn help_template(root: &clap::Command) -> String {
 pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
     let mut root = definition();
     let matches = root.try_get_matches_from_mut(words).map_err(abbreviate_input).map_err(explain_unlock)?;
+    check_paths(&root, &matches)?;
     let mut leaf_name = "";
     let mut leaf = &matches;
     while let Some(subcommand) = leaf.subcommand() {
@@ -80,6 +84,35 @@ pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
         }
     }
     Command::from_arg_matches(&matches)
+}
+
+/// Rejects a token or private key in place of a path, before a command can quote it or name a file after it.
+fn check_paths(command: &clap::Command, matches: &ArgMatches) -> Result<(), clap::Error> {
+    // The root repeats the connection options, but without their variables.
+    if let Some((name, matches)) = matches.subcommand() {
+        check_paths(command.find_subcommand(name).expect("it has been parsed"), matches)?;
+    }
+    for arg in command.get_arguments() {
+        let Ok(Some(mut paths)) = matches.try_get_many::<PathBuf>(arg.get_id().as_str()) else { continue };
+        if paths.any(|path| has_secret(&path.to_string_lossy())) {
+            let variable = arg.get_env().map(|name| format!(" ({})", name.display())).unwrap_or_default();
+            let message = format!("'{arg}'{variable} takes the path of a file, not a token or key itself\n");
+            return Err(clap::Error::raw(ErrorKind::ValueValidation, message));
+        }
+    }
+    Ok(())
+}
+
+/// Prints an error from [`parse`], without any token or private key in the input that it quotes.
+pub(crate) fn print(error: &clap::Error) -> io::Result<()> {
+    let text = error.render().to_string();
+    if !has_secret(&text) {
+        error.print()
+    } else if error.use_stderr() {
+        io::stderr().write_all(redact(&text).as_bytes())
+    } else {
+        io::stdout().write_all(redact(&text).as_bytes())
+    }
 }
 
 /// Keeps a usage error from echoing a huge argument.

@@ -37,6 +37,7 @@ mod priority;
 mod proxy;
 mod restart;
 mod rollback;
+mod secrets;
 mod setup;
 mod shards;
 mod snapshot;

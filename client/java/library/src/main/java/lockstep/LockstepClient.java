@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
 import java.nio.file.Files;
+import java.nio.file.InvalidPathException;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -438,10 +439,10 @@ public final class LockstepClient implements AutoCloseable {
             Arguments.require(keepsOrder.matches("|true|false"),
                 "LOCKSTEP_KEEP_PROXY_ORDER must be true or false, got " + keepsOrder);
             keepsProxyOrder = keepsOrder.equals("true");
-            ca = path(environment.get("LOCKSTEP_TLS_CA"));
-            cert = path(environment.get("LOCKSTEP_TLS_CERT"));
-            key = path(environment.get("LOCKSTEP_TLS_KEY"));
-            tokenFile = path(environment.get("LOCKSTEP_TOKEN_FILE"));
+            ca = path(environment, "LOCKSTEP_TLS_CA");
+            cert = path(environment, "LOCKSTEP_TLS_CERT");
+            key = path(environment, "LOCKSTEP_TLS_KEY");
+            tokenFile = path(environment, "LOCKSTEP_TOKEN_FILE");
             token = environment.getOrDefault("LOCKSTEP_AUTH_TOKEN", "");
         }
 
@@ -621,8 +622,13 @@ public final class LockstepClient implements AutoCloseable {
             return token.isEmpty() ? null : TokenFile.validate(token, "LOCKSTEP_AUTH_TOKEN")::toString;
         }
 
-        private static Path path(String text) {
-            return text == null || text.isEmpty() ? null : Path.of(text);
+        private static Path path(Map<String, String> environment, String variable) {
+            String text = environment.getOrDefault(variable, "");
+            try {
+                return text.isEmpty() ? null : Path.of(text);
+            } catch (InvalidPathException quotesTheText) {
+                throw new IllegalArgumentException(variable + " must be the path of a file, not its contents");
+            }
         }
 
         /** Avoids {@code InetAddress.getLocalHost}, which can block on DNS. */

@@ -59,6 +59,8 @@ class ArgumentsTest {
     void misplacedSecretsAreNotEchoed() {
         for (String variable : List.of("LOCKSTEP_TOKEN_FILE", "LOCKSTEP_TLS_CA", "LOCKSTEP_AUTH_TOKEN")) {
             hidesSecret(variable, "hunter2 x");
+            // No path has this character. On Windows, the same holds for the line breaks of a PEM file.
+            hidesSecret(variable, "hunter2\0");
         }
         for (String address : List.of("https://u:hunter2@host:1", "u:hunter2@host:1", "https://u:1/hunter2@host",
             "https://u:hunter2 %@host", "https://host?token=hunter2", "hunter2", "hunter2 %")) {
@@ -91,8 +93,8 @@ class ArgumentsTest {
     }
 
     private static void hidesSecret(String variable, String value) {
-        var settings = LockstepClient.builder(Map.of(variable, value));
-        var error = assertThrows(IllegalArgumentException.class, settings::build);
+        var environment = Map.of(variable, value);
+        var error = assertThrows(IllegalArgumentException.class, () -> LockstepClient.builder(environment).build());
         var trace = new StringWriter();
         error.printStackTrace(new PrintWriter(trace));
         assertTrue(error.getMessage().contains(variable), error.getMessage());
