@@ -269,6 +269,7 @@ impl Group {
 
     /// Sends SIGTERM, and SIGCONT because a stopped process would not handle it.
     fn terminate(&mut self, recipients: Recipients) {
+        let is_repeated = self.terminated_at.is_some();
         if recipients != Recipients::OwnSession {
             self.terminated_at.get_or_insert_with(Instant::now);
         }
@@ -293,7 +294,7 @@ impl Group {
             }
         }
         // The user may have meant these to be daemons.
-        if !orphans.is_empty() {
+        if !orphans.is_empty() && !is_repeated {
             self.notify(format!(
                 "sent SIGTERM to orphans in other sessions: {}",
                 Process::describe_all(&orphans)

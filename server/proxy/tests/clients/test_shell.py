@@ -635,5 +635,16 @@ def test_other_processes_do_not_delay_a_kill(deployment, run, name):
             os.killpg(others.pid, signal.SIGKILL)
 
 
+def test_burst_of_signals_costs_no_lock(run):
+    # Short-lived processes exit while the script reads their status.
+    process = run("trap '' HUP; echo $LOCKSTEP_FENCE; while ((SECONDS < 12)); do true | true | true; done")
+    read_fence(process)
+    end = time.monotonic() + 8
+    while time.monotonic() < end:
+        process.send_signal(signal.SIGHUP)
+        time.sleep(0.005)
+    finish(process, 0)
+
+
 def test_nested_lock_names_its_parent_as_the_obstacle(run, name):
     finish(run([SCRIPT, name, "--try", "true"]), 75, "its own parent")
