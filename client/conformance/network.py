@@ -103,8 +103,8 @@ class Response:
 class Balancer(Listener):
     """An HTTP/1.1 reverse proxy for unary calls."""
 
-    def __init__(self, cluster, *, has_tls=False):
-        super().__init__((HOST, 0), None)
+    def __init__(self, cluster, *, has_tls=False, certificate="edge", host=HOST):
+        super().__init__((host, 0), None)
         # By method, the responses that replace the proxy's next ones.
         self.faults = collections.defaultdict(list)
         # By method, the number of requests so far.
@@ -117,7 +117,7 @@ class Balancer(Listener):
         self._server_tls = None
         if has_tls:
             self._server_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            self._server_tls.load_cert_chain(certs / "edge.crt", certs / "edge.key")
+            self._server_tls.load_cert_chain(certs / f"{certificate}.crt", certs / f"{certificate}.key")
             self._server_tls.set_alpn_protocols(["http/1.1"])
 
     def serve(self, connection, peer):

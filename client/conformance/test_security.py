@@ -1,12 +1,13 @@
 """Credentials. The other tests use TLS and a token file."""
 
+import re
 import shutil
 import subprocess
 import time
 
-from cluster import wait_until
+from cluster import DOCS, wait_until
 from driver import NATIVE, libraries, only
-from network import Balancer
+from network import HOST, Balancer
 
 BOM = "\ufeff"
 
@@ -35,6 +36,37 @@ def test_refusal_is_not_retried(cluster, start, name):
 
 def test_server_of_another_ca_is_rejected(cluster, start, name):
     start(TLS_CA="other/ca.crt").ask(f"acquire a {name} exclusive 2000", "error", "busy")
+
+
+def issue(cluster, name, issuer, common_name, *extensions):
+    """Creates certs/NAME.key and certs/NAME.crt, which includes the issuer's certificate."""
+    certs = cluster.directory / "certs"
+    command = f"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout {name}.key"
+    command += f" -CA {issuer}.crt -CAkey {issuer}.key -subj /CN={common_name}"
+    options = [word for extension in extensions for word in ("-addext", extension)]
+    issued = subprocess.run([*command.split(), *options], cwd=certs, check=True, capture_output=True).stdout
+    (certs / f"{name}.crt").write_bytes(issued + (certs / f"{issuer}.crt").read_bytes())
+
+
+@only("go", "node", "java")
+def test_common_name_does_not_identify_a_proxy(cluster, start, name):
+    for san, outcome in [("DNS:localhost", "lock"), ("email:dev@example.com", "error")]:
+        issue(cluster, "named", "ca", "localhost", "basicConstraints=CA:FALSE", f"subjectAltName={san}")
+        with Balancer(cluster, has_tls=True, certificate="named", host="127.0.0.1") as balancer:
+            start(PROXY=f"localhost:{balancer.port}").ask(f"get a {name}", outcome)
+
+
+@only("go", "node", "java")
+def test_documented_name_constraints_exclude_the_address_of_a_proxy(cluster, start, name):
+    documented = re.search("^nameConstraints = .*", (DOCS / "ops/tls.md").read_text(), re.MULTILINE)[0]
+    root = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=root -keyout root.key -out root.crt"
+    subprocess.run(["openssl", *root.split()], cwd=cluster.directory / "certs", check=True)
+    for constraints, outcome in [([], "lock"), ([documented], "error")]:
+        issue(cluster, "team", "root", "team", *constraints)
+        sans = f"subjectAltName=DNS:a.shop.example.com,IP:{HOST}"
+        issue(cluster, "impostor", "team", "impostor", "basicConstraints=CA:FALSE", sans)
+        with Balancer(cluster, has_tls=True, certificate="impostor") as balancer:
+            start(PROXY=balancer.address, TLS_CA="certs/root.crt").ask(f"get a {name}", outcome)
 
 
 def test_token_file_is_read_again(cluster, start, name):

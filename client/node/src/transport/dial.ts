@@ -106,6 +106,9 @@ function connect({ url, address }: Target, secureContext: tls.SecureContext): ne
     port: Number(url.port || 443),
     // The certificate must cover this name, or else the address.
     servername: net.isIP(hostOf(url)) ? undefined : url.hostname,
+    // Node.js would accept a common name in place of a DNS name.
+    checkServerIdentity: (host, certificate) =>
+      tls.checkServerIdentity(host, { ...certificate, subject: { ...certificate.subject, CN: "" } }),
     secureContext,
     // Otherwise NODE_TLS_REJECT_UNAUTHORIZED=0, which may be meant for another service, would disclose the token.
     rejectUnauthorized: true,

@@ -17,6 +17,7 @@ import java.util.Base64;
 import java.util.Collection;
 import java.util.List;
 import java.util.Locale;
+import java.util.function.Predicate;
 import java.util.regex.Pattern;
 import javax.net.ssl.KeyManager;
 import javax.net.ssl.SSLContext;
@@ -32,6 +33,7 @@ import lockstep.TlsFiles.Pem;
 final class Tls {
     /** The type of a subject alternative name (RFC 5280). */
     private static final int DNS_NAME = 2;
+    private static final Pattern IP_ADDRESS = Pattern.compile("[0-9.]+|.*:.*");
     private static final String CERTIFICATE_START = "-----BEGIN CERTIFICATE-----";
     /** Other alerts, such as a balancer's {@code internal_error}, may be temporary. A wrong key is a decrypt error. */
     private static final Pattern CERTIFICATE_ALERT =
@@ -59,7 +61,10 @@ final class Tls {
         socket.setSSLParameters(parameters);
         socket.startHandshake();
         if (!canJdkCheckName) {
-            requireExactName((X509Certificate) socket.getSession().getPeerCertificates()[0], host);
+            requireDnsName(socket, host, host::equalsIgnoreCase);
+        } else if (!IP_ADDRESS.matcher(host).matches()) {
+            // If the certificate has no DNS name, the JDK has matched its common name.
+            requireDnsName(socket, host, name -> true);
         }
     }
 
@@ -81,11 +86,12 @@ final class Tls {
         return null;
     }
 
-    private static void requireExactName(X509Certificate certificate, String host) throws SSLException {
+    private static void requireDnsName(SSLSocket socket, String host, Predicate<String> isMatch) throws SSLException {
+        var certificate = (X509Certificate) socket.getSession().getPeerCertificates()[0];
         try {
             Collection<List<?>> names = certificate.getSubjectAlternativeNames();
             boolean isListed = names != null && names.stream()
-                .anyMatch(name -> name.get(0).equals(DNS_NAME) && host.equalsIgnoreCase((String) name.get(1)));
+                .anyMatch(name -> name.get(0).equals(DNS_NAME) && isMatch.test((String) name.get(1)));
             if (!isListed) {
                 throw new CertificateException("the certificate does not list " + host);
             }
