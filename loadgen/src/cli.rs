@@ -28,7 +28,10 @@ use crate::report::{Report, Verdict, log};
 
 /// Runs the command with the process's arguments.
 pub fn main() -> ExitCode {
-    let matches = Arguments::command().get_matches();
+    let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| {
+        lockstep_tls::secrets::print_usage(&error);
+        std::process::exit(error.exit_code())
+    });
     let mut arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if let Err(error) = arguments.validate() {
         progress(&format!("lockstep-loadgen: {error:#}"));

@@ -18,10 +18,10 @@ pub(crate) fn print(text: &str) -> io::Result<()> {
     }
 }
 
-/// Writes a line to stderr, ignoring errors.
+/// Writes a line to stderr, without any token or private key in the input that it quotes. Ignores errors.
 pub(crate) fn progress(line: &str) {
     clear_status();
-    let _ = writeln!(io::stderr().lock(), "{line}");
+    let _ = writeln!(io::stderr().lock(), "{}", lockstep_tls::secrets::redact(line));
 }
 
 /// Updates the progress bar, or writes a line if stderr is not a terminal.

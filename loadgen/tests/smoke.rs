@@ -92,3 +92,12 @@ fn broken_pipe_is_ignored() {
         assert_eq!(running.wait().expect("the process exits").code(), Some(0));
     });
 }
+
+#[test]
+fn misplaced_token_is_not_echoed() {
+    let secret = "5a".repeat(32);
+    for arguments in ["pairs ", "pairs --token-file ", "pairs --tls-key ", "merge "] {
+        let outcome = Loadgen::run(format!("{arguments}lst_{secret}"));
+        assert!(outcome.code != Some(0) && !outcome.stderr.contains(&secret), "{arguments}");
+    }
+}

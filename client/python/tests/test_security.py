@@ -98,7 +98,14 @@ def test_key_in_place_of_its_path_is_not_echoed() -> None:
     key = Path("certs/shop.key").read_text()
     with pytest.raises(InvalidRequestError, match="TLS key .* takes the path") as raised:
         Client(tls=Tls("certs/ca.crt", "certs/shop.crt", key))
-    assert key.splitlines()[1] not in str(raised.value)
+    assert key.splitlines()[1] not in str(raised.value) + repr(Tls("certs/ca.crt", "certs/shop.crt", key))
+
+
+def test_token_in_place_of_an_endpoint_is_not_echoed() -> None:
+    token = Path("shop.token").read_text().strip()
+    with pytest.raises(InvalidRequestError, match="invalid endpoint") as raised:
+        Client(token).connect()
+    assert token not in str(raised.value)
 
 
 def test_environment_can_be_ignored(cluster: tuple[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:

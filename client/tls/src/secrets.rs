@@ -31,6 +31,21 @@ pub fn has_secret(text: &str) -> bool {
     redact(text) != text
 }
 
+/// Prints a usage error or the help, without any secret in the input that it quotes. Ignores write errors.
+#[cfg(feature = "clap")]
+pub fn print_usage(error: &clap::Error) {
+    use std::io::{Write, stderr, stdout};
+
+    let text = error.render().to_string();
+    let _ = if !has_secret(&text) {
+        error.print()
+    } else if error.use_stderr() {
+        stderr().write_all(redact(&text).as_bytes())
+    } else {
+        stdout().write_all(redact(&text).as_bytes())
+    };
+}
+
 impl Pattern {
     fn redact(&self, mut text: &str) -> String {
         let mut redacted = String::new();

@@ -36,8 +36,7 @@ pub fn main() -> ExitCode {
     match arguments::parse(&words) {
         Ok(command) => command.run(),
         Err(error) => {
-            // Ignore a closed output stream.
-            let _ = arguments::print(&error);
+            lockstep_tls::secrets::print_usage(&error);
             ExitCode::from(arguments::exit_code(&words, &error))
         }
     }

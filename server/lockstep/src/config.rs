@@ -186,8 +186,10 @@ pub(crate) fn load(path: &Path, arguments: &NodeArgs) -> Result<ServeConfig, Con
 
 fn parse(path: &Path, text: &str, arguments: &NodeArgs, host: &str) -> Result<ServeConfig, ConfigError> {
     let read = |text: &str| {
-        toml::from_str::<ConfigFile>(text)
-            .map_err(|error| ConfigError::Malformed { path: path.to_owned(), message: describe(&error) })
+        toml::from_str::<ConfigFile>(text).map_err(|error| ConfigError::Malformed {
+            path: path.to_owned(),
+            message: describe(&error, text),
+        })
     };
     let invalid = |(key, reason)| ConfigError::Invalid { path: path.to_owned(), key, reason };
     let file = read(text)?;
@@ -199,15 +201,17 @@ fn parse(path: &Path, text: &str, arguments: &NodeArgs, host: &str) -> Result<Se
 }
 
 /// The parser quotes the offending line and value, which may be a misplaced secret.
-fn describe(error: &toml::de::Error) -> String {
-    let message = error.to_string();
-    if !has_secret(&message) {
-        return message;
+fn describe(error: &toml::de::Error, text: &str) -> String {
+    if !has_secret(text) {
+        return error.to_string();
     }
+    // One line of a key cannot be recognized, so none is quoted.
+    let before = &text.as_bytes()[..error.span().map_or(0, |span| span.start.min(text.len()))];
+    let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
     format!(
-        "{}\nno setting takes a secret: `admins` lists hashes from `lockstep token hash`, and `tls.key` \
-         takes the path of a file",
-        redact(message.trim_end())
+        "line {line}: {}\nthe file has a token or private key, but no setting takes one: `admins` lists hashes \
+         from `lockstep token hash`, and `tls.key` takes the path of a file",
+        redact(error.message())
     )
 }
 

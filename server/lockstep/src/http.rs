@@ -154,8 +154,10 @@ impl lockstep_net::Service for Endpoints {
     }
 
     fn on_event(&self, event: Event<'_>) {
-        if let Event::Rejected(remote, reason) = event {
-            self.ingress.report_tls_failure("http", remote, reason);
+        match event {
+            Event::Rejected(remote, reason) => self.ingress.report_tls_failure("http", remote, reason),
+            Event::Evicted(remote) => self.ingress.report_eviction(remote),
+            Event::AcceptFailed(_) | Event::Refused | Event::TimedOut(_) => {}
         }
     }
 }

@@ -138,6 +138,11 @@ impl Ingress {
         self.reporter().tls_failed(port, from, reason);
     }
 
+    /// Logs a connection that the full HTTP port has closed, with a rate limit.
+    pub fn report_eviction(&self, from: SocketAddr) {
+        self.reporter().evicted(from);
+    }
+
     /// Adds a refused request of the HTTP port to the audit log, with a rate limit for each `action`.
     pub fn report_http_refusal(&self, action: &'static str, from: SocketAddr, detail: &str) {
         self.reporter().http_refused(action, from, detail);

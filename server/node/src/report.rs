@@ -145,7 +145,7 @@ impl Reporter {
             tracing::warn!(
                 %from,
                 suppressed,
-                "evicted a connection before its Hello: the port is full; \
+                "evicted a connection: the port is full; \
                  check that host and the open file limit"
             );
         }

@@ -85,7 +85,8 @@ class Tls:
     ca: StrPath
     """The trusted CAs."""
     cert: StrPath | None = None
-    key: StrPath | None = None
+    key: StrPath | None = field(default=None, repr=False)
+    """The path of the private key. `repr` omits it, in case it is the key itself."""
     server_name: str | None = None
     """The name to expect in every node's certificate, instead of the dialed host."""
     cluster: str | None = None

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lockstep_client_core::truncate_utf8;
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
+use lockstep_wire::policy::BearerToken;
 
 use crate::error::Error;
 use crate::listener::Listener;
@@ -77,6 +78,8 @@ impl Config {
             return invalid("at least one endpoint (host:port) is required");
         }
         if let Some(endpoint) = self.endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
+            // It may be a misplaced token.
+            let endpoint = if endpoint.parse::<BearerToken>().is_ok() { "[redacted]" } else { endpoint };
             return invalid(&format!(
                 "invalid endpoint {endpoint}: expected host:port without a scheme or path"
             ));

@@ -1,13 +1,12 @@
 //! The top-level command line: help grouped by task, and connection options before the subcommand.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 use lockstep_cli::{ClusterArgs, exit};
-use lockstep_tls::secrets::{has_secret, redact};
+use lockstep_tls::secrets::has_secret;
 
 use super::Command;
 
@@ -101,18 +100,6 @@ fn check_paths(command: &clap::Command, matches: &ArgMatches) -> Result<(), clap
         }
     }
     Ok(())
-}
-
-/// Prints an error from [`parse`], without any token or private key in the input that it quotes.
-pub(crate) fn print(error: &clap::Error) -> io::Result<()> {
-    let text = error.render().to_string();
-    if !has_secret(&text) {
-        error.print()
-    } else if error.use_stderr() {
-        io::stderr().write_all(redact(&text).as_bytes())
-    } else {
-        io::stdout().write_all(redact(&text).as_bytes())
-    }
 }
 
 /// Keeps a usage error from echoing a huge argument.

@@ -95,6 +95,8 @@ fn configuration_is_not_echoed() {
         (format!("backup = {{ url = 'file:///backups', token_file = '{token}' }}"), &token, "token_file"),
         (format!("{tls}\ntls.key = '''{key}'''"), &key, "tls.key"),
         (format!("{tls}\ntls.key = [{key:?}]"), &key, "tls.key"),
+        (format!("{tls}\ntls.key = \"{key}\""), &key, "tls.key"),
+        (format!("{tls}\ntls.key = {key}"), &key, "tls.key"),
     ] {
         cli.write("node.toml", &format!("{CONFIG}\n{lines}"));
         for options in ["--check", "--check --log-format json"] {
