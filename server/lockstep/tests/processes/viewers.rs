@@ -15,16 +15,22 @@ use crate::WAIT_TIMEOUT;
 use crate::cli::{Cli, await_stderr};
 use crate::cluster::{Cluster, free_port};
 use crate::policy::two_tenants;
+use crate::support::http::http_get;
+use crate::support::reserve_files;
 
 /// No node connects from this address.
 const CALLER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 77);
 
-/// Returns the response, which is empty if the server closes the connection without one.
-fn call(address: SocketAddr, request: &str, token: &str) -> String {
+fn connect(address: SocketAddr) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.bind(&SocketAddr::from((CALLER, 0)).into()).unwrap();
     socket.connect(&address.into()).unwrap();
-    let mut stream = TcpStream::from(socket);
+    TcpStream::from(socket)
+}
+
+/// Returns the response, which is empty if the server closes the connection without one.
+fn call(address: SocketAddr, request: &str, token: &str) -> String {
+    let mut stream = connect(address);
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let authorization = if token.is_empty() { "" } else { &format!("Authorization: Bearer {token}\r\n") };
     let body = r#"{"name":"/ls/shop/job"}"#;
@@ -99,6 +105,20 @@ fn flood_of_one_viewer_fails_no_probe_and_no_other_scrape() {
         is_done.store(true, Ordering::Relaxed);
     });
     assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn host_that_fills_the_port_fails_no_probe_of_another() {
+    let Some(_files) = reserve_files() else { return };
+    let http = free_port();
+    let mut cluster = two_tenants(&format!("listen.http = '{http}'"));
+    let mut connections = Vec::new();
+    for _ in 0..8 {
+        // Fewer than the listen backlog. The port holds at most 256.
+        connections.extend((0..100).map(|_| connect(http)));
+        assert_eq!(http_get(http, "/livez").0, 200);
+    }
+    await_stderr(cluster.process(0), "evicted a connection");
 }
 
 /// Sends `request` with each kind of wrong token, to a new node each time, since the log has a rate limit.
