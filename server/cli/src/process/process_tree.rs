@@ -8,8 +8,8 @@ use std::time::Duration;
 use procfs::{ProcError, process as proc};
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, getpid, getsid, kill_process, kill_process_group,
-    set_child_subreaper, test_kill_process_group, waitid,
+    Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
+    test_kill_process_group, waitid,
 };
 
 use crate::output::escape;
@@ -238,14 +238,9 @@ pub(crate) fn own_group() -> Option<Pid> {
     Pid::from_raw(own_stat()?.group)
 }
 
-/// Returns the session of this process or of a descendant, even if `/proc` hides it.
+/// Returns the session of a process, even if `/proc` hides it. Unlike rustix, nix can return session 0.
 pub(crate) fn session_of(pid: i32) -> Option<i32> {
-    if let Some((_, stat)) = process(pid) {
-        return Some(stat.session);
-    }
-    // `getsid` cannot return session 0, which a descendant can only have inherited from this process.
-    own_stat().filter(|own| own.session != 0)?;
-    getsid(Some(Pid::from_raw(pid)?)).ok().map(Pid::as_raw_pid)
+    nix::unistd::getsid(Some(nix::unistd::Pid::from_raw(pid))).ok().map(i32::from)
 }
 
 /// Lists all visible processes. Signalling a group of zombies succeeds, so only a scan shows which processes
