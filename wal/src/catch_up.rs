@@ -261,7 +261,8 @@ impl Log {
         };
         let mut used = 0;
         while !active.is_satisfied() {
-            let Some(batch) = Batch::verify(&bytes[used..], segment).filter(Batch::is_well_formed) else {
+            let position = Position { segment, offset: offset + used as u64 };
+            let Some(batch) = Batch::verify(&bytes[used..], position).filter(Batch::is_well_formed) else {
                 break;
             };
             used += batch.extent_bytes;

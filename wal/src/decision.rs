@@ -5,6 +5,8 @@
 //!
 //! - Only one write is in flight, so an invalid batch can be torn only if no valid batch follows it in any
 //!   segment.
+//! - A power loss leaves each sector of that write with its old or its new contents. Any other sector is
+//!   damage, and its batch may have been acknowledged.
 //! - A seal is written only after the next segment's header and directory entry are durable.
 //! - A segment's first batch is written only after the previous seal is durable.
 
@@ -15,8 +17,10 @@ use lockstep_wire::mutant;
 pub(crate) enum End {
     /// At a seal.
     Sealed,
-    /// At invalid data (zeroed, stale, torn or corrupt), or at the end of the segment.
+    /// At sectors that are zeroed, stale or torn, or at the end of the segment.
     Open,
+    /// At an invalid batch that a power loss does not explain.
+    Damaged,
     /// At a batch with a valid checksum that does not continue the chain.
     Foreign,
     /// Before the first batch, although earlier segments were removed. That is an error, because a segment is
@@ -53,6 +57,8 @@ pub(crate) enum Decision {
     Tail,
     /// Valid batches follow the damage, so truncating would lose data.
     Corrupt,
+    /// Nothing follows the damage, but truncating could lose an acknowledged write.
+    LastBatchDamaged,
     /// The log did not write this batch at this position.
     ForeignBatch,
     /// The seal names a segment with an invalid header.
@@ -63,8 +69,13 @@ pub(crate) enum Decision {
 
 pub(crate) fn decide(evidence: Evidence) -> Decision {
     mutant!(TruncateAtCorruption, {
-        if matches!(evidence.end, End::Open) {
+        if matches!(evidence.end, End::Open | End::Damaged) {
             return Decision::Tail;
+        }
+    });
+    mutant!(DamageTakenForTear, {
+        if evidence.end == End::Damaged {
+            return decide(Evidence { end: End::Open, ..evidence });
         }
     });
     match evidence {
@@ -75,8 +86,9 @@ pub(crate) fn decide(evidence: Evidence) -> Decision {
         Evidence { end: End::Sealed, next_header: NextHeader::Valid, .. } => Decision::Advance,
         Evidence { end: End::Sealed, next_header: NextHeader::Invalid, .. } => Decision::BadHeader,
         Evidence { end: End::Sealed, next_header: NextHeader::Absent, .. } => Decision::MissingSegment,
-        Evidence { end: End::Open, later_segments_written: true, .. } => Decision::Corrupt,
+        Evidence { end: End::Open | End::Damaged, later_segments_written: true, .. } => Decision::Corrupt,
         Evidence { end: End::Open, later_segments_written: false, .. } => Decision::Tail,
+        Evidence { end: End::Damaged, later_segments_written: false, .. } => Decision::LastBatchDamaged,
     }
 }
 
@@ -116,6 +128,18 @@ mod tests {
             (Open,    true,  Invalid, true,  Corrupt),
             (Open,    true,  Valid,   false, Corrupt),
             (Open,    true,  Valid,   true,  Corrupt),
+            (Damaged, false, Absent,  false, LastBatchDamaged),
+            (Damaged, false, Absent,  true,  Corrupt),
+            (Damaged, false, Invalid, false, LastBatchDamaged),
+            (Damaged, false, Invalid, true,  Corrupt),
+            (Damaged, false, Valid,   false, LastBatchDamaged),
+            (Damaged, false, Valid,   true,  Corrupt),
+            (Damaged, true,  Absent,  false, Corrupt),
+            (Damaged, true,  Absent,  true,  Corrupt),
+            (Damaged, true,  Invalid, false, Corrupt),
+            (Damaged, true,  Invalid, true,  Corrupt),
+            (Damaged, true,  Valid,   false, Corrupt),
+            (Damaged, true,  Valid,   true,  Corrupt),
             (Foreign, false, Absent,  false, ForeignBatch),
             (Foreign, false, Absent,  true,  ForeignBatch),
             (Foreign, false, Invalid, false, ForeignBatch),
@@ -142,7 +166,7 @@ mod tests {
             (NoFirstBatch,   true,  Valid,   true,  Corrupt),
         ];
         let mut rows = table.iter();
-        for end in [Sealed, Open, Foreign, NoFirstBatch] {
+        for end in [Sealed, Open, Damaged, Foreign, NoFirstBatch] {
             for has_later_batch in [false, true] {
                 for next_header in [Absent, Invalid, Valid] {
                     for later_segments_written in [false, true] {

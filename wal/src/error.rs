@@ -34,9 +34,10 @@ pub struct Damage {
     pub file: FileName,
     /// Byte offset of the damaged batch.
     pub offset: u64,
-    /// The last valid record that precedes the damage.
+    /// The last valid entry that precedes the damage. Other records are not named, because their index is
+    /// not a position in the cell's log.
     pub after: Option<RecordLocation>,
-    /// The first valid record that follows the damage.
+    /// The first valid entry that follows the damage, or the record that is inconsistent.
     pub before: Option<RecordLocation>,
 }
 
@@ -103,6 +104,14 @@ pub enum RecoveryError {
     },
     /// A corrupt batch is followed by later batches, so it is not a torn write.
     Corrupt(Damage),
+    /// The last batch is corrupt in a way that a torn write does not explain, so it may have been
+    /// acknowledged. [`salvage`](crate::salvage) can read the log without it.
+    LastBatchDamaged {
+        /// The batch's location.
+        damage: Damage,
+        /// Byte offset of the first damaged sector in the file.
+        sector: u64,
+    },
     /// A batch has a valid checksum, but this log did not write it at that position.
     Foreign(Damage),
     /// A batch is malformed, or a cell has a gap within its entries or after its newest snapshot.
@@ -159,6 +168,11 @@ impl fmt::Display for RecoveryError {
                 write!(f, "{file} is {bytes} bytes long, which is not the formatted segment size; {REMEDY}")
             }
             RecoveryError::Corrupt(damage) => write!(f, "the log is damaged: {damage}; {REMEDY}"),
+            RecoveryError::LastBatchDamaged { damage, sector } => write!(
+                f,
+                "the log is damaged: {damage}. This is its last batch, which may have been acknowledged: a \
+                 torn write does not explain the sector at offset {sector}; {REMEDY}"
+            ),
             RecoveryError::Foreign(damage) => {
                 write!(f, "the log contains a misplaced batch: {damage}; {REMEDY}")
             }

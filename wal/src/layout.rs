@@ -13,8 +13,14 @@
 //!   0 magic u64   8 version u32   12 checksum u32 (of the block, this field zero)
 //!  16 sequence u64   24 previous u64   32 incarnation [16]   48 shard u16   50 -   56 segment_bytes u64
 //!
+//! batch: its header and records, cut into sectors. Sectors of zeros pad it to a block boundary.
+//!
+//! sector of a batch
+//!   0 the next 500 bytes of the batch, zero-padded   500 stamp: the batch sequence u64
+//! 508 checksum u32 (of the preceding bytes, with the sector's offset as the initial value)
+//!
 //! batch header
-//!   0 magic u64   8 checksum u32 (of the whole extent, this field zero)   12 extent bytes u32
+//!   0 magic u64   8 checksum u32 (of header and records, this field zero)   12 extent bytes u32
 //!  16 segment u64   24 batch sequence u64   32 first lsn u64   40 salt u64
 //!  48 checksum of the previous batch u32   52 record count u32
 //!  56 oldest segment still needed u64   64 seals: the next segment's sequence, 0 if not a seal u64
@@ -64,6 +70,9 @@ pub const BLOCK_BYTES: usize = 4096;
 /// The unit of atomic disk writes. A write can tear at any sector boundary.
 pub const SECTOR_BYTES: usize = 512;
 
+/// Bytes of a batch that fit in one sector. The rest of the sector holds its stamp and checksum.
+pub const SECTOR_DATA_BYTES: usize = SECTOR_BYTES - 12;
+
 /// The on-disk format version. Directories with another version are rejected.
 pub const FORMAT_VERSION: u32 = 1;
 
@@ -91,8 +100,12 @@ pub const RECORD_HEADER_BYTES: usize = 24;
 /// Maximum record payload size. Checked on append, so that every accepted record can be replayed.
 pub const PAYLOAD_BYTES_MAX: usize = 128 * 1024;
 
-/// Maximum batch size, including header and padding.
+/// Maximum size of a batch on disk, including its header, sector framing and padding.
 pub const BATCH_BYTES_MAX: usize = 256 * 1024;
+
+/// Maximum total size of the records in a batch, including their headers.
+pub const BATCH_RECORD_BYTES_MAX: usize =
+    BATCH_BYTES_MAX / SECTOR_BYTES * SECTOR_DATA_BYTES - BATCH_HEADER_BYTES;
 
 /// Maximum size of a catch-up read. Large enough for any batch.
 pub const READ_BYTES_MAX: usize = BATCH_BYTES_MAX;
@@ -169,7 +182,7 @@ pub const LIVE_SEGMENTS_MAX: u64 = 2 * SNAPSHOT_SEGMENTS + 1 + (RETIRED_SEGMENTS
 pub const SNAPSHOT_FILES_MAX: usize = 4;
 
 const _: () = assert!(RETIRED_SEGMENTS_MAX as u64 >= SNAPSHOT_SEGMENTS);
-const _: () = assert!(BATCH_HEADER_BYTES + RECORD_HEADER_BYTES + PAYLOAD_BYTES_MAX <= BATCH_BYTES_MAX);
+const _: () = assert!(RECORD_HEADER_BYTES + PAYLOAD_BYTES_MAX <= BATCH_RECORD_BYTES_MAX);
 const _: () = assert!((2 * BLOCK_BYTES + BATCH_BYTES_MAX) as u64 <= SEGMENT_BYTES_MIN);
 const _: () = assert!(SNAPSHOT_HEADER_BYTES + SNAPSHOT_CHUNK_BYTES_MAX == SNAPSHOT_STRIDE_BYTES);
 const _: () =

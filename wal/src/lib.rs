@@ -36,6 +36,7 @@ mod recovery;
 mod restore;
 mod retention;
 mod scan;
+mod sector;
 mod snapshot;
 mod snapshot_read;
 mod superblock;
@@ -52,7 +53,9 @@ pub use log::{AppendError, Failure, Log};
 pub use preallocation::AllocationError;
 pub use record::{CARRIED_KINDS, LoggedRecord, Lsn, Record};
 pub use recovered::{RecoveredCells, RecoveredRecords};
-pub use recovery::{Inspection, SegmentInspection, SegmentState, inspect, lock_directory, sealed_segments};
+pub use recovery::{
+    Inspection, SegmentInspection, SegmentState, inspect, lock_directory, salvage, sealed_segments,
+};
 pub use retention::RECOMMENDED_SEGMENTS;
 pub use scan::Visitor;
 pub use snapshot::{SnapshotDone, SnapshotOutcome};

@@ -13,13 +13,12 @@ use std::fmt;
 use lockstep_wire::mutant;
 use lockstep_wire::{CellId, CellSet, LogIndex, RecordKind, SnapshotId, Term};
 
-use crate::batch::{BatchHeader, prefix_that_fits};
-use crate::bytes::{length_u32, round_up_to_block};
+use crate::batch::{self, BatchHeader, prefix_that_fits};
 use crate::catalog::{Catalog, Position};
 use crate::catch_up::CatchUp;
 use crate::disk::{Action, DiskDone, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence, ShardId};
 use crate::error::Damage;
-use crate::layout::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, BLOCK_BYTES, PAYLOAD_BYTES_MAX, STAGED_BYTES_MAX};
+use crate::layout::{BATCH_BYTES_MAX, BLOCK_BYTES, PAYLOAD_BYTES_MAX, STAGED_BYTES_MAX};
 use crate::preallocation::Preallocator;
 use crate::record::{Lsn, Record};
 use crate::retention::SNAPSHOT_RECORD_BYTES;
@@ -359,7 +358,7 @@ impl Log {
         if records == 0 && !self.needs_announcement() {
             return None;
         }
-        let batch_bytes = round_up_to_block(BATCH_HEADER_BYTES + record_bytes);
+        let batch_bytes = batch::extent_bytes(record_bytes);
         let Position { segment, offset } = self.tail.position;
         // Reserve one block for the seal.
         let fits = offset + (batch_bytes + BLOCK_BYTES) as u64 <= self.superblock.segment_bytes;
@@ -386,7 +385,6 @@ impl Log {
         assert_eq!(bytes.len(), commit.extent_bytes, "buffer length must match the operation");
         assert!(commit.filled.is_none(), "write was already filled");
         let records = &self.staged[self.consumed..self.consumed + commit.record_bytes];
-        bytes[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + records.len()].copy_from_slice(records);
         let first_lsn = Lsn(self.durable.0 + 1);
         let mut lsn = first_lsn;
         let mut rest = records;
@@ -403,11 +401,10 @@ impl Log {
             salt: self.salt,
             previous_checksum: self.tail.previous_checksum,
             record_count: commit.records,
-            record_bytes: length_u32(commit.record_bytes),
             oldest_needed,
             seals: commit.seals,
         };
-        let checksum = header.encode(bytes);
+        let checksum = header.encode(records, self.tail.position.offset, bytes);
         self.commit = Some(Commit { filled: Some((checksum, oldest_needed)), ..commit });
         self.consume_staged(commit.record_bytes);
     }

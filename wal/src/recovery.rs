@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lockstep_wire::{CellId, CellSet, SnapshotId};
 
-use crate::batch::claimed_extent_bytes;
+use crate::batch::{Remains, claimed_extent_bytes};
 use crate::catalog::Catalog;
 use crate::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage, StorageRead};
 use crate::error::RecoveryError;
 use crate::layout::{BATCH_BYTES_MAX, BLOCK_BYTES};
 use crate::log::{Log, Recovered};
 use crate::record::Lsn;
-use crate::scan::{Scan, Visitor, scan};
+use crate::scan::{DamagedLastBatch, Scan, Visitor, scan};
 use crate::snapshot::{Snapshots, StoredSnapshot};
 use crate::superblock::{SegmentHeader, Superblock};
 
@@ -32,9 +32,10 @@ pub struct Inspection {
     pub last_lsn: Lsn,
     /// Number of fully or partly prepared segments after the tail.
     pub spares: usize,
-    /// Whether a torn last write was detected, which opening the log discards. Not every torn write is
-    /// detectable.
+    /// Whether a partly written batch starts at `end_offset`. Opening the log discards it.
     pub is_torn: bool,
+    /// Whether [`salvage`] skipped a damaged batch at `end_offset`. Otherwise, such a batch is an error.
+    pub has_damaged_last_batch: bool,
     /// All segments, oldest first.
     pub segments: Vec<SegmentInspection>,
     /// Each cell's retained snapshots, newest first. Their files are not checked.
@@ -72,6 +73,11 @@ pub enum SegmentState {
 }
 
 impl Inspection {
+    /// The file of the tail segment, in which the log of `shard` ends at `end_offset`.
+    pub fn tail_file(&self, shard: ShardId) -> FileName {
+        FileName::Segment { shard, sequence: self.newest }
+    }
+
     fn from_scan(scan: &Scan) -> Inspection {
         let retained = |cell: CellId| scan.catalog.retained(cell).newest_first().collect();
         Inspection {
@@ -80,7 +86,8 @@ impl Inspection {
             end_offset: scan.tail.position.offset,
             last_lsn: scan.last_lsn,
             spares: scan.spares.len(),
-            is_torn: scan.is_torn,
+            is_torn: scan.remains == Remains::Torn,
+            has_damaged_last_batch: matches!(scan.remains, Remains::Damaged { .. }),
             segments: scan.segments.clone(),
             snapshots: scan.catalog.cells().map(|cell| (cell, retained(cell))).collect(),
             retired: scan.catalog.retired_cells(),
@@ -117,7 +124,24 @@ pub fn inspect(
     shard: ShardId,
     visitor: &mut Visitor<'_>,
 ) -> Result<Inspection, RecoveryError> {
-    Ok(Inspection::from_scan(&scan(storage, superblock, shard, visitor)?))
+    Ok(Inspection::from_scan(&scan(storage, superblock, shard, DamagedLastBatch::Reject, visitor)?))
+}
+
+/// Like [`inspect`], but ends the log before a damaged last batch.
+///
+/// That batch may have been acknowledged, so a replica must not resume from the result. It is only suitable
+/// for a backup, whose restore waits for the holders that it may not know.
+///
+/// # Errors
+///
+/// Fails like [`inspect`], except with [`RecoveryError::LastBatchDamaged`].
+pub fn salvage(
+    storage: &mut dyn StorageRead,
+    superblock: &Superblock,
+    shard: ShardId,
+    visitor: &mut Visitor<'_>,
+) -> Result<Inspection, RecoveryError> {
+    Ok(Inspection::from_scan(&scan(storage, superblock, shard, DamagedLastBatch::Drop, visitor)?))
 }
 
 /// Lists the shard's segments that precede one with a batch. They are sealed, because a segment's first batch
@@ -163,7 +187,7 @@ impl Log {
         visitor: &mut Visitor<'_>,
     ) -> Result<(Log, Inspection), RecoveryError> {
         sync_before_reading(storage, shard)?;
-        let mut scan = scan(storage, superblock, shard, visitor)?;
+        let mut scan = scan(storage, superblock, shard, DamagedLastBatch::Reject, visitor)?;
         let inspection = Inspection::from_scan(&scan);
         zero_after_tail(storage, superblock, shard, &scan)?;
         let spares = repair_spares(storage, superblock, shard, &scan)?;
@@ -203,7 +227,7 @@ fn sync_before_reading(storage: &mut dyn Storage, shard: ShardId) -> Result<(), 
 }
 
 /// Zeroes the largest range that a torn batch can occupy, so that its remains cannot be mistaken for a later
-/// batch.
+/// batch, or for the new sectors of the next write.
 fn zero_after_tail(
     storage: &mut dyn Storage,
     superblock: &Superblock,

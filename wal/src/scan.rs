@@ -3,7 +3,9 @@
 //! The visitor receives every record exactly once, in order. `decision` classifies damage, and `recovery`
 //! makes repairs.
 
-use crate::batch::{Batch, claimed_batch, claimed_extent_bytes};
+use lockstep_wire::RecordKind;
+
+use crate::batch::{Batch, Remains, claimed_batch, claimed_extent_bytes};
 use crate::catalog::{Catalog, Position, SnapshotGap};
 use crate::decision::{Decision, End, Evidence, NextHeader, decide};
 use crate::disk::{FileName, SegmentSequence, ShardId, StorageRead};
@@ -38,8 +40,15 @@ pub(crate) struct Scan {
     pub(crate) spares: Vec<Spare>,
     pub(crate) segments: Vec<SegmentInspection>,
     pub(crate) has_staging: bool,
-    /// The tail has a batch header for this segment, but the batch does not verify.
-    pub(crate) is_torn: bool,
+    /// What follows the last valid batch.
+    pub(crate) remains: Remains,
+}
+
+/// What a scan does with a last batch that is damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DamagedLastBatch {
+    Reject,
+    Drop,
 }
 
 /// Scans all segments of the shard.
@@ -47,6 +56,7 @@ pub(crate) fn scan(
     storage: &mut dyn StorageRead,
     superblock: &Superblock,
     shard: ShardId,
+    damaged_last_batch: DamagedLastBatch,
     visitor: &mut Visitor<'_>,
 ) -> Result<Scan, RecoveryError> {
     let mut segments = Vec::new();
@@ -73,6 +83,7 @@ pub(crate) fn scan(
         storage,
         superblock,
         shard,
+        damaged_last_batch,
         catalog: Catalog::new(first == SegmentSequence(1)),
         chain: (first == SegmentSequence(1)).then_some(Chain {
             batch_sequence: 1,
@@ -81,7 +92,8 @@ pub(crate) fn scan(
             salt: None,
         }),
         announced_oldest: first,
-        last: None,
+        last_entry: None,
+        remains: Remains::Nothing,
         segments: Vec::with_capacity(segments.len()),
     };
     if !scanner.has_header(first, segments[0].1)? {
@@ -92,9 +104,8 @@ pub(crate) fn scan(
             return Err(RecoveryError::SegmentLength { file: scanner.file(sequence), bytes });
         }
         if let Some(tail) = scanner.scan_segment(sequence, &segments[at + 1..], visitor)? {
-            let is_torn = scanner.is_torn_at(tail.position)?;
             let spares = scanner.spares(&segments[at + 1..])?;
-            return scanner.finish(first, tail, spares, has_staging, is_torn);
+            return scanner.finish(first, tail, spares, has_staging);
         }
     }
     // The scan advances only if the next segment exists, so the last segment always returns above.
@@ -128,11 +139,14 @@ struct Scanner<'a> {
     storage: &'a mut dyn StorageRead,
     superblock: &'a Superblock,
     shard: ShardId,
+    damaged_last_batch: DamagedLastBatch,
     catalog: Catalog,
     /// `None` until the first batch, if earlier segments were removed.
     chain: Option<Chain>,
     announced_oldest: SegmentSequence,
-    last: Option<RecordLocation>,
+    last_entry: Option<RecordLocation>,
+    /// What the scan found in place of the next batch, once it has reached an invalid one.
+    remains: Remains,
     /// The segments scanned so far. `finish` assigns their states.
     segments: Vec<SegmentInspection>,
 }
@@ -161,8 +175,12 @@ impl Scanner<'_> {
             records: 0,
         };
         let end = loop {
-            let Some(batch) = Batch::verify(window.at(self.storage, offset)?, sequence) else {
-                break if self.chain.is_none() { End::NoFirstBatch } else { End::Open };
+            let position = Position { segment: sequence, offset };
+            let bytes = window.at(self.storage, offset)?;
+            let Some(batch) = Batch::verify(bytes, position) else {
+                let Some(chain) = self.chain else { break End::NoFirstBatch };
+                self.remains = Remains::examine(bytes, position, chain.batch_sequence);
+                break if matches!(self.remains, Remains::Damaged { .. }) { End::Damaged } else { End::Open };
             };
             let continues = self.chain.is_none_or(|chain| {
                 batch.header.sequence == chain.batch_sequence
@@ -172,7 +190,7 @@ impl Scanner<'_> {
             if !continues {
                 break End::Foreign;
             }
-            self.apply_batch(Position { segment: sequence, offset }, &batch, visitor)?;
+            self.apply_batch(position, &batch, visitor)?;
             offset += batch.extent_bytes as u64;
             self.catalog.advance(offset);
             summary.end_offset = offset;
@@ -191,7 +209,7 @@ impl Scanner<'_> {
     fn apply_batch(
         &mut self,
         position: Position,
-        batch: &Batch<'_>,
+        batch: &Batch,
         visitor: &mut Visitor<'_>,
     ) -> Result<(), RecoveryError> {
         let next_lsn = batch.header.first_lsn.0.checked_add(u64::from(batch.header.record_count));
@@ -210,7 +228,9 @@ impl Scanner<'_> {
                 )));
             }
             self.catalog.place(position, lsn, &record);
-            self.last = Some(RecordLocation::new(lsn, &record));
+            if record.kind == RecordKind::Entry {
+                self.last_entry = Some(RecordLocation::new(lsn, &record));
+            }
             visitor(lsn, record);
         }
         self.announced_oldest = batch.header.oldest_needed;
@@ -234,13 +254,14 @@ impl Scanner<'_> {
         let Position { segment, offset } = position;
         // Unless the segment is sealed, skip the block that stopped the scan.
         let search_from = if end == End::Sealed { offset } else { offset + BLOCK_BYTES as u64 };
-        let chain = self.chain.filter(|_| end == End::Open);
+        let chain = self.chain.filter(|_| matches!(end, End::Open | End::Damaged));
         let successors = match chain {
             Some(chain) => chain.successors(window.at(self.storage, offset)?, segment),
             None => Successors::default(),
         };
-        let mut later_batch = window.find_batch(self.storage, segment, search_from, &successors)?;
-        let has_later_batch = later_batch.is_some();
+        let found = window.find_batches(self.storage, segment, search_from, &successors)?;
+        let has_later_batch = found.has_batch || self.remains == Remains::LaterBatch;
+        let mut before = found.first_entry;
         let next = later.first().filter(|(sequence, _)| *sequence == segment.next());
         let next_header = match next {
             None => NextHeader::Absent,
@@ -250,23 +271,27 @@ impl Scanner<'_> {
         let mut later_segments_written = false;
         if end != End::Sealed {
             for &(sequence, bytes) in later {
-                let found = Window::new(self.file(sequence), bytes).find_batch(
+                let found = Window::new(self.file(sequence), bytes).find_batches(
                     self.storage,
                     sequence,
                     BLOCK_BYTES as u64,
                     &Successors::default(),
                 )?;
-                later_segments_written |= found.is_some();
-                later_batch = later_batch.or(found);
+                later_segments_written |= found.has_batch;
+                before = before.or(found.first_entry);
             }
         }
         let is_spare = end == End::NoFirstBatch
-            && later_batch.is_none()
+            && !has_later_batch
+            && !later_segments_written
             && claimed_extent_bytes(window.at(self.storage, offset)?, segment).is_none();
-        let before = later_batch.flatten();
         match decide(Evidence { end, has_later_batch, next_header, later_segments_written }) {
             Decision::Advance => Ok(None),
-            Decision::Tail => {
+            Decision::LastBatchDamaged if self.damaged_last_batch == DamagedLastBatch::Reject => {
+                let Remains::Damaged { sector } = self.remains else { unreachable!("the end is damaged") };
+                Err(RecoveryError::LastBatchDamaged { damage: self.damage(segment, offset, None), sector })
+            }
+            Decision::Tail | Decision::LastBatchDamaged => {
                 let chain = self.chain.expect("End::NoFirstBatch is always an error");
                 Ok(Some(Tail {
                     position,
@@ -286,7 +311,7 @@ impl Scanner<'_> {
     }
 
     fn damage(&self, segment: SegmentSequence, offset: u64, before: Option<RecordLocation>) -> Damage {
-        Damage { file: self.file(segment), offset, after: self.last, before }
+        Damage { file: self.file(segment), offset, after: self.last_entry, before }
     }
 
     fn has_header(&mut self, sequence: SegmentSequence, bytes: u64) -> Result<bool, RecoveryError> {
@@ -297,12 +322,6 @@ impl Scanner<'_> {
         }
         self.storage.read(file, 0, &mut block).map_err(RecoveryError::disk(Some(file)))?;
         Ok(SegmentHeader::new(self.superblock, self.shard, sequence).matches(&block))
-    }
-
-    fn is_torn_at(&mut self, position: Position) -> Result<bool, RecoveryError> {
-        let mut window = Window::new(self.file(position.segment), self.superblock.segment_bytes);
-        let bytes = window.at(self.storage, position.offset)?;
-        Ok(claimed_extent_bytes(bytes, position.segment).is_some())
     }
 
     fn spares(&mut self, later: &[(SegmentSequence, u64)]) -> Result<Vec<Spare>, RecoveryError> {
@@ -319,7 +338,6 @@ impl Scanner<'_> {
         tail: Tail,
         spares: Vec<Spare>,
         has_staging: bool,
-        is_torn: bool,
     ) -> Result<Scan, RecoveryError> {
         // A segment is removed only after a durable batch announces that it is no longer needed.
         if first > self.announced_oldest {
@@ -358,7 +376,7 @@ impl Scanner<'_> {
             spares,
             segments,
             has_staging,
-            is_torn,
+            remains: self.remains,
         })
     }
 }
@@ -379,6 +397,14 @@ impl Successors {
             && claimed_batch(bytes, segment)
                 .is_some_and(|(sequence, salt)| sequence > self.after && self.salts.contains(&salt))
     }
+}
+
+/// The result of a search for batches.
+#[derive(Debug, Default)]
+struct Found {
+    has_batch: bool,
+    /// The first entry in a batch that verifies.
+    first_entry: Option<RecordLocation>,
 }
 
 /// A sliding read buffer over a file.
@@ -408,27 +434,27 @@ impl Window {
         Ok(&self.bytes[at..])
     }
 
-    /// Searches each block from `offset` for a batch of `segment` that verifies or matches `successors`. If
-    /// one is found, the inner option holds its first record, if readable.
-    fn find_batch(
+    /// Searches each block from `offset` for batches of `segment` that verify or match `successors`. Stops at
+    /// the first entry.
+    fn find_batches(
         &mut self,
         storage: &mut dyn StorageRead,
         segment: SegmentSequence,
         mut offset: u64,
         successors: &Successors,
-    ) -> Result<Option<Option<RecordLocation>>, RecoveryError> {
-        while offset < self.file_bytes {
-            if let Some(batch) = Batch::verify(self.at(storage, offset)?, segment) {
-                return Ok(Some(
-                    batch.records().next().map(|(lsn, record)| RecordLocation::new(lsn, &record)),
-                ));
-            }
-            if successors.matches(self.at(storage, offset)?, segment) {
-                return Ok(Some(None));
+    ) -> Result<Found, RecoveryError> {
+        let mut found = Found::default();
+        while offset < self.file_bytes && found.first_entry.is_none() {
+            let bytes = self.at(storage, offset)?;
+            found.has_batch |= successors.matches(bytes, segment);
+            if let Some(batch) = Batch::verify(bytes, Position { segment, offset }) {
+                let entry = batch.records().find(|(_, record)| record.kind == RecordKind::Entry);
+                found.has_batch = true;
+                found.first_entry = entry.map(|(lsn, record)| RecordLocation::new(lsn, &record));
             }
             offset += BLOCK_BYTES as u64;
         }
-        Ok(None)
+        Ok(found)
     }
 }
 

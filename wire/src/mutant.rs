@@ -84,6 +84,8 @@ mutants! {
     TokenFromCounter = "token-from-counter",
     /// Recovery truncates the log at a corrupt batch although valid batches follow (guarantee 8).
     TruncateAtCorruption = "truncate-at-corruption",
+    /// Recovery truncates a damaged last batch as if it were torn (guarantee 8).
+    DamageTakenForTear = "damage-taken-for-tear",
     /// A failed write is treated as successful (guarantee 8).
     ContinueAfterFailedSync = "continue-after-failed-sync",
     /// A leader commits an entry of an older term by counting replicas (guarantee 8).

@@ -7,15 +7,16 @@ use proptest::prelude::*;
 use super::*;
 use crate::layout::PAYLOAD_BYTES_MAX;
 
-fn header(record_count: u32, record_bytes: u32) -> BatchHeader {
+const POSITION: Position = Position { segment: SegmentSequence(5), offset: 3 * BLOCK_BYTES as u64 };
+
+fn header(record_count: u32) -> BatchHeader {
     BatchHeader {
-        segment: SegmentSequence(5),
+        segment: POSITION.segment,
         sequence: 6,
         first_lsn: Lsn(7),
         salt: 0x8899,
         previous_checksum: 0xaabb,
         record_count,
-        record_bytes,
         oldest_needed: SegmentSequence(4),
         seals: None,
     }
@@ -34,9 +35,8 @@ fn batch_of(payloads: &[Vec<u8>]) -> Vec<u8> {
         };
         record.encode(&mut records);
     }
-    let mut extent = vec![0xee; crate::bytes::round_up_to_block(BATCH_HEADER_BYTES + records.len())];
-    extent[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + records.len()].copy_from_slice(&records);
-    header(length_u32(payloads.len()), length_u32(records.len())).encode(&mut extent);
+    let mut extent = vec![0xee; extent_bytes(records.len())];
+    header(length_u32(payloads.len())).encode(&records, POSITION.offset, &mut extent);
     extent
 }
 
@@ -44,10 +44,14 @@ fn batch_of(payloads: &[Vec<u8>]) -> Vec<u8> {
 fn batch_encoding_is_stable() {
     let batch = batch_of(&[b"lock".to_vec(), b"".to_vec()]);
     let used = &batch[..BATCH_HEADER_BYTES + 2 * RECORD_HEADER_BYTES + 4];
-    let lines: Vec<String> =
-        used.chunks(16).map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect()).collect();
+    let trailer = &batch[SECTOR_DATA_BYTES..SECTOR_BYTES];
+    let lines: Vec<String> = used
+        .chunks(16)
+        .chain([trailer])
+        .map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect())
+        .collect();
     expect![[r#"
-        4c4b5354504241548f36df7a00100000
+        4c4b535450424154fbd6bf9e00100000
         05000000000000000600000000000000
         07000000000000009988000000000000
         bbaa0000020000000400000000000000
@@ -56,26 +60,47 @@ fn batch_encoding_is_stable() {
         01000000000000006c6f636b00000000
         09000100020000000000000002000000
         00000000
+        0600000000000000cbcda114
     "#]]
     .assert_eq(&(lines.join("\n") + "\n"));
-    assert!(batch[used.len()..].iter().all(|byte| *byte == 0), "padding is zeroed");
+    let mut padding = batch[used.len()..SECTOR_DATA_BYTES].iter().chain(&batch[SECTOR_BYTES..]);
+    assert!(padding.all(|byte| *byte == 0), "padding is zeroed");
 }
 
 #[test]
 fn any_bit_flip_fails_verification() {
     let batch = batch_of(&[vec![0x5a; 3_000], vec![1, 2, 3]]);
-    assert!(Batch::verify(&batch, SegmentSequence(5)).is_some_and(|batch| batch.is_well_formed()));
+    assert!(Batch::verify(&batch, POSITION).is_some_and(|batch| batch.is_well_formed()));
     for at in 0..batch.len() {
         let mut broken = batch.clone();
         broken[at] ^= 1 << (at % 8);
-        assert!(Batch::verify(&broken, SegmentSequence(5)).is_none(), "byte {at}");
+        assert!(Batch::verify(&broken, POSITION).is_none(), "byte {at}");
     }
 }
 
 #[test]
-fn batch_of_another_segment_does_not_verify() {
+fn batch_does_not_verify_at_another_position() {
     let batch = batch_of(&[vec![1]]);
-    assert!(Batch::verify(&batch, SegmentSequence(6)).is_none());
+    assert!(Batch::verify(&batch, Position { segment: SegmentSequence(6), ..POSITION }).is_none());
+    assert!(Batch::verify(&batch, Position { offset: BLOCK_BYTES as u64, ..POSITION }).is_none());
+}
+
+/// Faulty memory could change a batch after its checksum is computed, and before its sectors are stamped.
+#[test]
+fn invalid_batch_without_an_old_sector_is_damaged() {
+    for at in [0, 13, 100] {
+        let mut batch = batch_of(&[vec![1; 700]]);
+        batch[at] ^= 1;
+        sector::stamp(&mut batch[..SECTOR_BYTES], POSITION.offset, 6);
+        assert!(Batch::verify(&batch, POSITION).is_none());
+        assert_eq!(Remains::examine(&batch, POSITION, 6), Remains::Damaged { sector: POSITION.offset });
+    }
+}
+
+#[test]
+fn fullest_batch_has_the_maximum_size() {
+    assert_eq!(extent_bytes(BATCH_RECORD_BYTES_MAX), BATCH_BYTES_MAX);
+    assert_eq!(extent_bytes(BATCH_RECORD_BYTES_MAX + 1), BATCH_BYTES_MAX + BLOCK_BYTES);
 }
 
 #[test]
@@ -112,11 +137,11 @@ fn truncation_shares_batch_with_next_record() {
     let header = RECORD_HEADER_BYTES;
     for left in 0..3 * header + 20 {
         let mut staged = Vec::new();
-        let filling = BATCH_BYTES_MAX - BATCH_HEADER_BYTES - left - 2 * header;
+        let filling = BATCH_RECORD_BYTES_MAX - left - 2 * header;
         entry(PAYLOAD_BYTES_MAX, &mut staged);
         entry(filling - PAYLOAD_BYTES_MAX, &mut staged);
         let before = staged.len();
-        assert_eq!(before, BATCH_BYTES_MAX - BATCH_HEADER_BYTES - left);
+        assert_eq!(before, BATCH_RECORD_BYTES_MAX - left);
         truncation(1, &mut staged);
         truncation(2, &mut staged);
         entry(10, &mut staged);
@@ -130,7 +155,7 @@ fn truncation_shares_batch_with_next_record() {
     }
     let mut staged = Vec::new();
     (0..20_000).for_each(|_| truncation(1, &mut staged));
-    let most = (BATCH_BYTES_MAX - BATCH_HEADER_BYTES) / header;
+    let most = BATCH_RECORD_BYTES_MAX / header;
     assert_eq!(prefix_that_fits(&staged), (length_u32(most), most * header));
 }
 
@@ -142,7 +167,7 @@ proptest! {
         payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..2_000), 0..40)
     ) {
         let bytes = batch_of(&payloads);
-        let batch = Batch::verify(&bytes, SegmentSequence(5)).expect("encoded batch verifies");
+        let batch = Batch::verify(&bytes, POSITION).expect("encoded batch verifies");
         prop_assert!(batch.is_well_formed());
         prop_assert_eq!(batch.header.record_count as usize, payloads.len());
         let decoded: Vec<_> = batch.records().map(|(lsn, record)| (lsn.0, record.payload.to_vec())).collect();
@@ -153,6 +178,7 @@ proptest! {
     #[test]
     fn verifying_and_decoding_any_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..9_000)) {
         let _ = Record::decode(&bytes);
-        let _ = Batch::verify(&bytes, SegmentSequence(5));
+        let _ = Batch::verify(&bytes, POSITION);
+        let _ = Remains::examine(&bytes, POSITION, 6);
     }
 }

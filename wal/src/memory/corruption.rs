@@ -1,18 +1,15 @@
 //! Bit rot injection.
 //!
-//! [`MemoryDisk::corrupt_log`] skips the last two batches. Corruption in the last batch is indistinguishable
-//! from a torn write, and a power loss can make the previous batch the last. [`MemoryDisk::corrupt_snapshot`]
+//! [`MemoryDisk::corrupt_log`] targets any batch or header of a log, and [`MemoryDisk::corrupt_snapshot`]
 //! targets snapshot files.
 
 use lockstep_wire::rng::Rng;
 
 use super::MemoryDisk;
 use crate::batch::Batch;
+use crate::catalog::Position;
 use crate::disk::{FileName, SegmentSequence, ShardId};
 use crate::layout::{BATCH_BYTES_MAX, BLOCK_BYTES, SNAPSHOT_STRIDE_BYTES, SUPERBLOCK_COPIES};
-
-/// Number of trailing batches that are never corrupted.
-const EXEMPT_BATCHES: usize = 2;
 
 /// Number of recent batches to favour, because followers are likely to need them.
 const RECENT_BATCHES: usize = 16;
@@ -37,22 +34,31 @@ struct Extent {
 }
 
 impl MemoryDisk {
-    /// Flips one bit in a shard's log: 80% of the time in a batch (half of those in a recent one), and
-    /// otherwise in a segment header or superblock copy. Returns `None` if there is no candidate.
+    /// Flips one bit in a shard's log: 80% of the time in a batch, and otherwise in a segment header or
+    /// superblock copy. The batch is equally often the last one, a recent one, or any. Returns `None` if
+    /// there is no candidate.
     pub fn corrupt_log(&mut self, shard: ShardId, rng: &mut Rng) -> Option<Corruption> {
         let batches = self.batches(shard);
-        let eligible = &batches[..batches.len().saturating_sub(EXEMPT_BATCHES)];
-        let oldest = if rng.below(2) == 0 { eligible.len().saturating_sub(RECENT_BATCHES) } else { 0 };
+        let candidates = match rng.below(3) {
+            0 => 1,
+            1 => RECENT_BATCHES,
+            _ => batches.len(),
+        };
         let is_batch = rng.below(5) > 0;
         let blocks;
         let extents = if is_batch {
-            &eligible[oldest..]
+            &batches[batches.len().saturating_sub(candidates)..]
         } else {
             blocks = self.header_blocks(shard);
             blocks.as_slice()
         };
         let at = usize::try_from(rng.below((extents.len() as u64).max(1))).ok()?;
         let extent = extents.get(at)?;
+        if is_batch {
+            // After a kill, the last batch may not be durable yet, and a power loss would undo the flip.
+            let bytes = usize::try_from(extent.bytes).ok()?;
+            self.inode(extent.file).ok()?.make_durable(extent.offset, bytes);
+        }
         let offset = extent.offset + rng.below(extent.bytes);
         self.corrupt(extent.file, offset, 1 << rng.below(8));
         Some(Corruption { file: extent.file, offset, extent: is_batch.then_some(extent.offset) })
@@ -115,7 +121,8 @@ impl MemoryDisk {
             while offset < inode.bytes {
                 let left = usize::try_from(inode.bytes - offset).unwrap_or(usize::MAX).min(BATCH_BYTES_MAX);
                 inode.read(offset, &mut window[..left]);
-                let Some(batch) = Batch::verify(&window[..left], sequence) else { break };
+                let position = Position { segment: sequence, offset };
+                let Some(batch) = Batch::verify(&window[..left], position) else { break };
                 let bytes = batch.extent_bytes as u64;
                 extents.push(Extent { file, offset, bytes });
                 offset += bytes;

@@ -5,10 +5,11 @@ use lockstep_wire::{ClusterId, Incarnation, NodeId};
 
 use super::*;
 use crate::batch::BatchHeader;
-use crate::bytes::{checksum_excluding, put};
+use crate::bytes::put;
 use crate::disk::Storage;
-use crate::layout::{BATCH_HEADER_BYTES, SEGMENT_BYTES_MIN};
+use crate::layout::{SECTOR_BYTES, SEGMENT_BYTES_MIN};
 use crate::memory::MemoryDisk;
+use crate::sector;
 
 fn superblock() -> Superblock {
     Superblock {
@@ -47,27 +48,29 @@ fn arbitrary_fields_with_valid_checksum_do_not_panic() {
     for seed in 0..3_000 {
         let mut rng = Rng::new(seed);
         let mut disk = formatted.clone();
-        let mut extent = vec![0; 2 * BLOCK_BYTES];
+        let mut extent = vec![0; BLOCK_BYTES];
         let mut previous_checksum = 0;
         let mut offset = BLOCK_BYTES as u64;
         for sequence in 1..=3 {
-            let record_bytes = u32::try_from(rng.below(300)).unwrap();
+            let record_bytes = rng.below(300);
             let record_count = u32::try_from(rng.below(4)).unwrap();
-            for byte in &mut extent[BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + 300] {
-                *byte = if rng.below(3) == 0 { u8::try_from(rng.below(256)).unwrap() } else { 0 };
-            }
+            let random_byte = |_| if rng.below(3) == 0 { u8::try_from(rng.below(256)).unwrap() } else { 0 };
+            let mut records: Vec<u8> = (0..record_bytes).map(random_byte).collect();
             let record = Record {
                 cell: lockstep_wire::CellId(0),
                 kind: crate::RecordKind::Entry,
                 term: lockstep_wire::Term(edge_value(&mut rng)),
-                index: lockstep_wire::LogIndex(edge_value(&mut rng)),
+                index: lockstep_wire::LogIndex(if rng.below(2) == 0 {
+                    edge_value(&mut rng)
+                } else {
+                    sequence
+                }),
                 payload: b"",
             };
-            let mut bytes = Vec::new();
-            record.encode(&mut bytes);
             let is_well_formed = rng.below(2) == 0;
             if is_well_formed {
-                put(&mut extent, BATCH_HEADER_BYTES, &bytes);
+                records.clear();
+                record.encode(&mut records);
             }
             let header = BatchHeader {
                 segment: SegmentSequence(1),
@@ -76,25 +79,20 @@ fn arbitrary_fields_with_valid_checksum_do_not_panic() {
                 salt: 0,
                 previous_checksum,
                 record_count: if is_well_formed { 1 } else { record_count },
-                record_bytes: if is_well_formed {
-                    crate::bytes::length_u32(bytes.len())
-                } else {
-                    record_bytes
-                },
                 oldest_needed: SegmentSequence(edge_value(&mut rng)),
                 seals: (rng.below(4) == 0).then(|| SegmentSequence(edge_value(&mut rng))),
             };
-            header.encode(&mut extent);
+            previous_checksum = header.encode(&records, offset, &mut extent);
             if rng.below(4) == 0 {
                 put(&mut extent, 72, &rng.next_u64().to_le_bytes()[..4]);
+                sector::stamp(&mut extent[..SECTOR_BYTES], offset, header.sequence);
             }
-            previous_checksum = checksum_excluding(&extent, 8);
-            put(&mut extent, 8, &previous_checksum.to_le_bytes());
             disk.write_durable(FileName::Segment { shard, sequence: SegmentSequence(1) }, offset, &extent)
                 .unwrap();
             offset += extent.len() as u64;
         }
-        rejected += u32::from(scan(&mut disk, &superblock, shard, &mut |_, _| {}).is_err());
+        rejected +=
+            u32::from(scan(&mut disk, &superblock, shard, DamagedLastBatch::Reject, &mut |_, _| {}).is_err());
     }
     assert!(rejected > 1_000 && rejected < 3_000, "expected both outcomes, {rejected} rejected");
 }
@@ -113,7 +111,8 @@ fn random_segments_are_rejected() {
             .collect();
         let file = FileName::Segment { shard, sequence: SegmentSequence(1) };
         disk.write_durable(file, 0, &noise).unwrap();
-        let error = scan(&mut disk, &superblock, shard, &mut |_, _| {}).expect_err("random data is rejected");
+        let error = scan(&mut disk, &superblock, shard, DamagedLastBatch::Reject, &mut |_, _| {})
+            .expect_err("random data is rejected");
         assert_eq!(error, RecoveryError::BadSegmentHeader { file });
     }
 }

@@ -1,9 +1,11 @@
 //! Recovery discards a torn last write and reports all other damage with its location.
 
 use lockstep_wal::disk::{FileName, SegmentSequence, Storage, StorageRead};
-use lockstep_wal::layout::{BATCH_BYTES_MAX, BLOCK_BYTES, SEGMENT_BYTES_MIN};
+use lockstep_wal::layout::{
+    BATCH_HEADER_BYTES, BLOCK_BYTES, RECORD_HEADER_BYTES, SECTOR_BYTES, SECTOR_DATA_BYTES, SEGMENT_BYTES_MIN,
+};
 use lockstep_wal::memory::{Fault, FaultRates};
-use lockstep_wal::{Failure, RecoveryError};
+use lockstep_wal::{Failure, Lsn, RecordKind, RecordLocation, RecoveryError};
 use lockstep_wire::LogIndex;
 use lockstep_wire::rng::Rng;
 
@@ -29,7 +31,10 @@ fn corrupt_batch_is_reported_with_its_location() {
         let corruption =
             harness.disk.corrupt_log(SHARD, &mut Rng::new(seed)).expect("the log has batches to corrupt");
         match (corruption.extent, harness.reopen()) {
-            (Some(offset), Err(RecoveryError::Corrupt(damage))) => {
+            (
+                Some(offset),
+                Err(RecoveryError::Corrupt(damage) | RecoveryError::LastBatchDamaged { damage, .. }),
+            ) => {
                 batches += 1;
                 assert_eq!((damage.file, damage.offset), (corruption.file, offset), "seed {seed}");
             }
@@ -50,7 +55,7 @@ fn image(harness: &mut Harness) -> Vec<(FileName, Vec<u8>)> {
 }
 
 /// Asserts that recovery and inspection fail with the same error, and that recovery modifies nothing.
-fn assert_recovery_fails(harness: &mut Harness) -> RecoveryError {
+pub(crate) fn assert_recovery_fails(harness: &mut Harness) -> RecoveryError {
     let before = image(harness);
     let error = harness.reopen().expect_err("recovery should fail");
     assert_eq!(image(harness), before, "failed recovery must not modify the disk");
@@ -120,21 +125,18 @@ fn flipped_bit_in_the_newest_segment_before_valid_batches_is_rejected() {
 }
 
 #[test]
-fn damaged_last_batch_is_discarded_as_torn() {
-    let mut harness = rotated();
-    let found = harness.inspect().unwrap();
-    let file = FileName::Segment { shard: SHARD, sequence: found.newest };
-    harness.disk.corrupt(file, found.end_offset - 1_000, 0x04);
-    assert!(harness.inspect().unwrap().is_torn);
-    let recovered = harness.reopen().unwrap();
-    assert_eq!(*indexes(&recovered, CELL).last().unwrap(), 199);
-    let torn_offset = found.end_offset - 8192;
-    let mut after_tail =
-        vec![1; BATCH_BYTES_MAX.min(usize::try_from(SEGMENT_BYTES_MIN - torn_offset).unwrap())];
-    harness.disk.read(file, torn_offset, &mut after_tail).unwrap();
-    assert!(after_tail.iter().all(|byte| *byte == 0), "the torn range is zeroed");
-    harness.entries(CELL, 2, 200..=201, 50);
-    assert_eq!(*indexes(&harness.reopen().unwrap(), CELL).last().unwrap(), 201);
+fn damage_is_located_by_entries_and_not_by_other_records() {
+    let mut harness = Harness::new(1);
+    for index in 1..=3 {
+        harness.entries(CELL, 1, index..=index, 100);
+        // The index of a hard state is the commit index.
+        harness.record(CELL, RecordKind::HardState, 1, index - 1, b"");
+        harness.run_until_idle();
+    }
+    harness.disk.corrupt(segment(1), FIRST_BATCH + 2 * BLOCK_BYTES as u64 + 100, 0x04);
+    let RecoveryError::Corrupt(damage) = assert_recovery_fails(&mut harness) else { panic!() };
+    assert_eq!(damage.after, Some(RecordLocation { lsn: Lsn(1), cell: CELL, index: LogIndex(1) }));
+    assert_eq!(damage.before, Some(RecordLocation { lsn: Lsn(5), cell: CELL, index: LogIndex(3) }));
 }
 
 #[test]
@@ -156,16 +158,22 @@ fn several_damaged_final_batches_are_corruption() {
 #[test]
 fn forged_header_in_torn_batch_is_ignored() {
     let mut harness = Harness::new(1);
-    harness.entries(CELL, 1, 1..=3, 6_000);
+    harness.entries(CELL, 1, 1..=2, 6_000);
     // Forge a later batch header, as a client that knows everything but the salt could.
     let mut header = vec![0; BLOCK_BYTES];
-    harness.disk.read(segment(1), FIRST_BATCH + 2 * 8_192, &mut header).unwrap();
-    header[24] += 2;
+    harness.disk.read(segment(1), FIRST_BATCH + 8_192, &mut header).unwrap();
+    header[24] += 3;
     for (salt, should_fail) in [(header[40] ^ 0x5a, false), (header[40], true)] {
         header[40] = salt;
         let mut torn = harness.fork(1);
-        torn.disk.corrupt(segment(1), FIRST_BATCH + 2 * 8_192 + 200, 0x01);
-        torn.disk.write_durable(segment(1), FIRST_BATCH + 2 * 8_192 + 4_096, &header).unwrap();
+        torn.starts = 0;
+        torn.reopen().unwrap();
+        // Place the header at the start of the batch's second block.
+        let before =
+            BLOCK_BYTES / SECTOR_BYTES * SECTOR_DATA_BYTES - BATCH_HEADER_BYTES - RECORD_HEADER_BYTES;
+        torn.entry(CELL, 1, 3, &[&vec![7; before], &header[..BATCH_HEADER_BYTES]].concat());
+        torn.run_until_idle();
+        torn.disk.write_durable(segment(1), FIRST_BATCH + 2 * 8_192, &[0; BLOCK_BYTES]).unwrap();
         assert_eq!(torn.reopen().is_err(), should_fail);
     }
 }
@@ -305,6 +313,20 @@ fn stale_batch_after_tail_is_rejected() {
     let mut batch = vec![0; BLOCK_BYTES];
     harness.disk.read(segment(1), FIRST_BATCH, &mut batch).unwrap();
     harness.disk.write_durable(segment(1), end, &batch).unwrap();
+    let error = assert_recovery_fails(&mut harness);
+    assert!(matches!(error, RecoveryError::LastBatchDamaged { sector, .. } if sector == end), "{error}");
+}
+
+#[test]
+fn batch_of_another_history_is_rejected() {
+    let mut harness = Harness::new(1);
+    harness.entries(CELL, 1, 1..=5, 100);
+    let mut other = Harness::new(1);
+    other.entries(CELL, 2, 1..=6, 100);
+    let end = harness.inspect().unwrap().end_offset;
+    let mut batch = vec![0; BLOCK_BYTES];
+    other.disk.read(segment(1), end, &mut batch).unwrap();
+    harness.disk.write_durable(segment(1), end, &batch).unwrap();
     let RecoveryError::Foreign(damage) = assert_recovery_fails(&mut harness) else { panic!() };
     assert_eq!(damage.offset, end);
 }
@@ -325,10 +347,10 @@ fn corruption_never_silently_loses_or_changes_entries() {
     for seed in lockstep_cases::seeds(150) {
         let mut harness = harness.fork(seed);
         harness.disk.corrupt_any_segment(&mut harness.rng).unwrap();
-        // Flips in a spare or past the tail are harmless. A flip in the last batch looks like a torn write.
+        // Flips in a spare are harmless.
         if let Ok(recovered) = harness.reopen() {
             let found = indexes(&recovered, CELL);
-            assert!(found.len() >= 199 && found == (1..=found.len() as u64).collect::<Vec<_>>());
+            assert_eq!(found, (1..=200).collect::<Vec<_>>());
             assert!(recovered.iter().all(|(lsn, record)| *record.payload == *payload(1, lsn.0, 6_000)));
         }
     }

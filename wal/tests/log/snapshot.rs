@@ -1,7 +1,7 @@
 //! Snapshot replacement is atomic: the old snapshot stays in effect until the new one is recorded.
 
 use lockstep_wal::disk::{Action, DiskError, FileName, Lane, Storage};
-use lockstep_wal::layout::{BATCH_BYTES_MAX, SNAPSHOT_STRIDE_BYTES, SNAPSHOT_WRITE_BYTES_MAX};
+use lockstep_wal::layout::{BATCH_RECORD_BYTES_MAX, SNAPSHOT_STRIDE_BYTES, SNAPSHOT_WRITE_BYTES_MAX};
 use lockstep_wal::memory::Fault;
 use lockstep_wal::{Failure, Lsn, RecordKind, SnapshotDone, SnapshotId, SnapshotOutcome};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
@@ -189,7 +189,7 @@ fn truncation_and_snapshot_record_always_share_a_batch() {
         harness.snapshot(CELL, 1, 2);
         harness.write_snapshot(CELL, snapshot_id(2, 50), b"");
         harness.run_until_idle();
-        let batches = BATCH_BYTES_MAX - 80 - usize::try_from(left).unwrap();
+        let batches = BATCH_RECORD_BYTES_MAX - usize::try_from(left).unwrap();
         harness.entry(OTHER, 1, 1, &vec![7; 128 * 1024]);
         harness.entry(OTHER, 1, 2, &vec![7; batches - 128 * 1024 - 2 * 24]);
         let truncation = harness.record(CELL, RecordKind::Truncate, 2, 1, b"");

@@ -26,8 +26,8 @@ use serde_json::{Value, json};
 use self::summary::{CellSummary, Selection, ShardSummary};
 use crate::command::failure::Failure;
 
-/// A running node may rotate its WAL during a scan, causing spurious errors. Scans are retried until the same
-/// error occurs twice in a row.
+/// A running node may rotate its WAL during a scan, or write a sector while it is being read, causing spurious
+/// errors. Scans are retried until the same error occurs twice in a row.
 pub(super) const READ_ATTEMPTS_MAX: usize = 10;
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -384,6 +384,7 @@ pub(super) fn exit_code(error: &RecoveryError) -> u8 {
         | RecoveryError::BadSegmentHeader { .. }
         | RecoveryError::SegmentLength { .. }
         | RecoveryError::Corrupt(_)
+        | RecoveryError::LastBatchDamaged { .. }
         | RecoveryError::Foreign(_)
         | RecoveryError::Inconsistent(_) => exit::CORRUPT,
         RecoveryError::NotFormatted

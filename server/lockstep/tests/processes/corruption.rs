@@ -5,16 +5,17 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use lockstep_wal::layout::{BATCH_MAGIC, BLOCK_BYTES};
+use lockstep_wal::layout::{BATCH_MAGIC, BLOCK_BYTES, SECTOR_BYTES};
 use lockstep_wire::CellId;
 
-use crate::cli::Cli;
+use crate::cli::{Cli, await_stderr, expect_exit, number};
 use crate::cluster::Cluster;
-use crate::nodes::connect;
+use crate::nodes::{connect, kill_all};
 use crate::process::SINGLE_CELL;
 use crate::worker::Worker;
 
 const CELL: CellId = CellId(0);
+const LOCK: &str = "/ls/demo/only-in-the-last-batch";
 
 /// Returns the non-empty segments, oldest first, with the offsets of their batches.
 pub(crate) fn segments(data: &Path) -> Vec<(PathBuf, Vec<u64>)> {
@@ -75,6 +76,106 @@ fn bit_flip_fails_startup_with_location_and_no_truncation() {
     let mut connection = connect(&cluster, CELL);
     worker.verify(&mut connection);
     worker.work(&mut connection, 1);
+}
+
+/// The last batch of a stopped node, which holds the grant of a lease on [`LOCK`].
+struct LastBatch {
+    file: PathBuf,
+    offset: u64,
+    /// Offset of the lock's name in the file.
+    name: u64,
+}
+
+fn acquire(key: &str) -> String {
+    format!("lease acquire {LOCK} --ttl 10m --try --key-file {key} --value {}", "v".repeat(600))
+}
+
+/// Kills the last of several nodes, acquires a lease, and kills the others.
+fn crash_after_acquire(nodes: u16, index: usize) -> (Cluster, LastBatch) {
+    // A node writes its commit index once per second, so a kill may come too late.
+    for _ in 0..20 {
+        let mut cluster = Cluster::start(nodes);
+        let cli = Cli::of(&cluster);
+        cli.eventually("lease acquire /ls/demo/earlier --ttl 1m --key-file earlier.key", 0, "");
+        if nodes > 1 {
+            cluster.assert_converged(CELL);
+            cluster.kill(usize::from(nodes) - 1);
+        }
+        cli.ok(&acquire("first.key"));
+        kill_all(&mut cluster);
+        let (file, batches) = segments(&cluster.nodes[index].data).pop().expect("a segment");
+        let offset = *batches.last().expect("a batch");
+        let bytes = fs::read(&file).expect("a segment");
+        let name = bytes.windows(LOCK.len()).position(|bytes| bytes == LOCK.as_bytes());
+        if let Some(name) = name.map(|at| at as u64).filter(|at| *at > offset) {
+            return (cluster, LastBatch { file, offset, name });
+        }
+    }
+    panic!("the grant was never in the last batch");
+}
+
+#[test]
+fn bit_flip_in_the_last_batch_does_not_grant_a_lease_twice() {
+    let (mut cluster, last) = crash_after_acquire(3, 1);
+    let cli = Cli::of(&cluster);
+    flip_bit(&last.file, last.name);
+    let before = contents(&cluster.nodes[1].data);
+
+    // Node 2 has the only copy of the grant that is online. Without it, node 3 cannot grant anything.
+    cluster.start_node(2);
+    let damaged = cli.spawn("serve --config node-2.toml");
+    let second = cli.run(&format!("{} --timeout 3s", acquire("second.key")));
+    assert_ne!(second.code, Some(0), "the lease was granted twice: {second:?}");
+    let refused = expect_exit(damaged, 78, "This is its last batch");
+    assert!(refused.contains(&format!("at offset {}", last.offset)), "{refused:?}");
+    assert!(contents(&cluster.nodes[1].data) == before, "the failed start changed the directory");
+    let json = cli.expect("wal verify data-2 --json", 65, "This is its last batch").json();
+    assert_eq!(number(&json["offset"]), last.offset, "{json}");
+
+    cluster.start_node(0);
+    cli.eventually(&acquire("third.key"), 75, "");
+    cli.ok("lease renew --key-file first.key");
+}
+
+#[test]
+fn torn_last_batch_is_truncated_and_logged() {
+    let (mut cluster, last) = crash_after_acquire(1, 0);
+    let cli = Cli::of(&cluster);
+    let file = OpenOptions::new().write(true).open(&last.file).expect("a segment");
+    file.write_all_at(&[0; SECTOR_BYTES], last.offset).expect("a sector of the segment");
+    cli.prints("wal verify data-1", "the last batch is torn");
+    cli.expect("snapshot save --data data-1 backup", 0, "ignoring a torn batch");
+
+    cluster.start_node(0);
+    let stderr = await_stderr(cluster.process(0), "truncated a torn batch");
+    let name = last.file.file_name().and_then(|name| name.to_str()).expect("a name");
+    assert!(stderr.contains(name) && stderr.contains(&format!("offset={}", last.offset)), "{stderr}");
+    cli.eventually("lease renew --key-file earlier.key", 0, "");
+}
+
+#[test]
+fn damaged_last_batch_is_dropped_from_a_backup_only_on_request() {
+    let (mut cluster, last) = crash_after_acquire(1, 0);
+    let cli = Cli::of(&cluster);
+    flip_bit(&last.file, last.name);
+    let before = contents(&cluster.nodes[0].data);
+    cli.fails("snapshot save --data data-1 backup", 65, "--drop-damaged-last-batch");
+    assert!(!cli.path("backup").exists());
+    cli.fails("snapshot save --drop-damaged-last-batch backup", 2, "--data");
+
+    let saved = cli.expect("snapshot save --data data-1 --drop-damaged-last-batch backup", 0, "saved backup");
+    for part in [&format!("at offset {}", last.offset), "--grace safe", "apply the policy again"] {
+        assert!(saved.stderr.contains(part), "`{part}` is not in: {saved:?}");
+    }
+    assert!(contents(&cluster.nodes[0].data) == before, "the command changed the directory");
+
+    // The backup does not know the lease, but the grace period outlasts it.
+    cluster.wipe();
+    cli.ok(
+        "restore --config node-1.toml --segment-mib 1 --epoch 1 --grace safe --ignore-running-nodes backup",
+    );
+    cluster.start_node(0);
+    cli.eventually(&acquire("second.key"), 75, "");
 }
 
 #[test]

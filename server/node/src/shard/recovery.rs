@@ -56,7 +56,16 @@ pub(super) fn recover(plan: &ShardPlan) -> Result<(Log, BTreeMap<CellId, Restore
             .map_err(to_shard_error);
         let loaded: BTreeMap<_, _> = loading.join().unwrap_or_else(|panic| resume_unwind(panic));
         let (log, found) = opened?;
-        tracing::debug!(shard = plan.shard, records = %found.last_lsn, torn = found.is_torn, "WAL recovered");
+        tracing::debug!(shard = plan.shard, records = %found.last_lsn, "WAL recovered");
+        if found.is_torn {
+            tracing::warn!(
+                shard = plan.shard,
+                file = %found.tail_file(shard),
+                offset = found.end_offset,
+                last_lsn = %found.last_lsn,
+                "truncated a torn batch at the end of the WAL, which is normal after a power failure or a crash"
+            );
+        }
         Ok::<_, ShardError>((log, loaded))
     })?;
     let (restores, warnings) =

@@ -2,7 +2,8 @@
 //!
 //! Checks that:
 //! - Recovery never panics, and either fails or returns an unmodified prefix of the appended records.
-//! - One corrupt block can silently lose only the last batch.
+//! - Flipped bits in one block silently lose nothing. A block that is zeroed, or replaced with an older segment's, can
+//!   look like a torn write, and so lose the last batch but no other.
 //! - A superblock is read back exactly as written, or rejected.
 //!
 //! The WAL's own tests check the specific errors.
@@ -64,8 +65,17 @@ fn write(disk: &mut MemoryDisk, rng: &mut SimRng) -> Vec<(u64, Appended)> {
     appended
 }
 
-/// Corrupts one block of a segment and returns its location.
-fn corrupt(disk: &mut MemoryDisk, rng: &mut SimRng) -> (FileName, u64) {
+/// A damaged block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Corrupted {
+    file: FileName,
+    offset: u64,
+    /// The block has contents that it could have had before it was written.
+    may_look_unwritten: bool,
+}
+
+/// Corrupts one block of a segment.
+fn corrupt(disk: &mut MemoryDisk, rng: &mut SimRng) -> Corrupted {
     let files = disk.list().expect("a healthy disk lists its files");
     let segments: Vec<(FileName, u64)> =
         files.into_iter().filter(|(file, _)| matches!(file, FileName::Segment { .. })).collect();
@@ -76,28 +86,33 @@ fn corrupt(disk: &mut MemoryDisk, rng: &mut SimRng) -> (FileName, u64) {
     let offset = rng.below(blocks) * block_bytes;
     let mut block = vec![0; BLOCK_BYTES];
     disk.read(file, offset, &mut block).expect("read block");
-    match rng.below(4) {
-        0 => block.fill(0),
+    let may_look_unwritten = match rng.below(4) {
+        0 => {
+            block.fill(0);
+            true
+        }
         1 => {
             let (other, other_bytes) = segments[rng.index(segments.len())];
             let from = rng.below(other_bytes / block_bytes) * block_bytes;
             disk.read(other, from, &mut block).expect("read block");
+            from == offset || block.iter().all(|byte| *byte == 0)
         }
         _ => {
             for _ in 0..rng.between(1, 3) {
                 block[rng.index(BLOCK_BYTES)] ^= 1 << rng.below(8);
             }
+            false
         }
-    }
+    };
     disk.write_durable(file, offset, &block).expect("a healthy disk writes");
-    (file, offset)
+    Corrupted { file, offset, may_look_unwritten }
 }
 
 /// Runs one case of [`Target::Recovery`](super::Target::Recovery).
 pub(super) fn recovery(rng: &mut SimRng) -> Result<(), String> {
     let mut disk = formatted();
     let appended = write(&mut disk, rng);
-    let mut corrupted: Vec<(FileName, u64)> =
+    let mut corrupted: Vec<Corrupted> =
         (0..rng.one_of(&[1, 1, 1, 2, 5])).map(|_| corrupt(&mut disk, rng)).collect();
     corrupted.sort_unstable();
     corrupted.dedup();
@@ -105,7 +120,7 @@ pub(super) fn recovery(rng: &mut SimRng) -> Result<(), String> {
         let files = disk.list().expect("a healthy disk lists its files");
         let (file, _) = files[rng.index(files.len())];
         disk.remove(file).expect("a healthy disk removes");
-        corrupted.push((file, 0));
+        corrupted.push(Corrupted { file, offset: 0, may_look_unwritten: false });
     }
     let Ok(superblock) = lock_directory(&mut disk) else { return Ok(()) };
     let mut recovered: Vec<Appended> = Vec::new();
@@ -123,7 +138,8 @@ pub(super) fn recovery(rng: &mut SimRng) -> Result<(), String> {
     }
     let last_batch = appended.last().map_or(0, |(batch, _)| *batch);
     let missing = appended.get(recovered.len()).map_or(last_batch + 1, |(batch, _)| *batch);
-    if corrupted.len() == 1 && missing < last_batch {
+    let [only] = corrupted[..] else { return Ok(()) };
+    if missing < last_batch || (missing == last_batch && !only.may_look_unwritten) {
         return Err(format!(
             "one corrupt block, {corrupted:?}, silently lost batches {missing} to {last_batch}"
         ));

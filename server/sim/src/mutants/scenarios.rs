@@ -37,6 +37,26 @@ fn wait_for(world: &mut World, condition: impl Fn(&World) -> bool) -> Result<boo
     Ok(false)
 }
 
+/// Two nodes commit without the third, and crash. The disk of one is then corrupted, often in its last batch,
+/// and it restarts together with the node that lacks those commits.
+pub(super) fn corruption_after_crash(plan: Plan) -> Verdict {
+    let mut world = World::new(plan, Trace::silent());
+    world.run_for(4_000 * MS)?;
+    let Some(leader) = world.leader(CELL) else { return world.check_liveness() };
+    let corrupt = (leader + 1) % 3;
+    let late = (leader + 2) % 3;
+    world.inject(&Fault::Kill(late));
+    world.run_for(500 * MS)?;
+    world.inject(&Fault::Kill(leader));
+    world.inject(&Fault::Kill(corrupt));
+    world.inject(&Fault::CorruptLog(corrupt));
+    world.inject(&Fault::Start(corrupt));
+    world.inject(&Fault::Start(late));
+    world.run_for(2_000 * MS)?;
+    world.inject(&Fault::Start(leader));
+    world.check_liveness()
+}
+
 /// A voter crashes after casting the deciding vote, before the new leader contacts it. After it restarts,
 /// another candidate requests its vote in the same term.
 pub(super) fn crash_between_vote_and_leader(mut plan: Plan) -> Verdict {

@@ -3,11 +3,11 @@
 //! Synced data survives unless the disk is corrupted or wiped. Snapshot corruption is recoverable from an
 //! older snapshot or from the leader.
 //!
-//! Lost or misdirected synced writes are not modeled. Neither is corruption of the last WAL batches, which is
-//! indistinguishable from a torn write (guarantee 8).
+//! Lost or misdirected synced writes are not modeled, because guarantee 8 excludes them.
 
 use lockstep_core::Directory;
 use lockstep_wal::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage, StorageRead};
+use lockstep_wal::layout::SECTOR_BYTES;
 use lockstep_wal::memory::{Corruption, FaultRates, MemoryDisk};
 use lockstep_wal::{Failure, Inspection, RecoveryError, SnapshotFileError, Superblock, format};
 use lockstep_wire::rng::Rng;
@@ -217,8 +217,12 @@ impl Machine {
         let Some(Damage::Corruption(corruption)) = self.damage else { return false };
         match (corruption.extent, error) {
             (Some(offset), RecoveryError::Corrupt(found)) => {
-                let is_named = found.after.is_some() || found.before.is_some();
-                (found.file, found.offset, is_named) == (corruption.file, offset, true)
+                (found.file, found.offset) == (corruption.file, offset)
+            }
+            (Some(offset), RecoveryError::LastBatchDamaged { damage, sector }) => {
+                let is_flipped = (*sector..sector + SECTOR_BYTES as u64).contains(&corruption.offset);
+                let is_same_batch = (damage.file, damage.offset) == (corruption.file, offset);
+                is_flipped && (is_same_batch || may_be_recycled_as(corruption.file, damage.file))
             }
             (None, RecoveryError::BadSegmentHeader { file }) => *file == corruption.file,
             (_, _) => false,
@@ -306,6 +310,15 @@ impl Machine {
         }
         delay
     }
+}
+
+/// Whether `new` is a later segment of the same shard. A flipped bit stays in a recycled segment until the log
+/// overwrites it, and looks like a damaged write if the log ends there.
+fn may_be_recycled_as(old: FileName, new: FileName) -> bool {
+    let (FileName::Segment { shard, .. }, FileName::Segment { shard: owner, .. }) = (old, new) else {
+        return false;
+    };
+    shard == owner && old < new
 }
 
 fn draw_below(bound: u16, rng: &mut SimRng) -> u16 {

@@ -76,6 +76,11 @@ pub(super) struct SaveArgs {
     #[arg(long, value_name = "DIR")]
     #[cfg(target_os = "linux")]
     data: Option<PathBuf>,
+    /// With --data, omit the WAL's last batch if it is damaged. That write may have been acknowledged, so
+    /// restore with `--grace safe`, and apply the policy again.
+    #[arg(long, requires = "data")]
+    #[cfg(target_os = "linux")]
+    drop_damaged_last_batch: bool,
     /// Overwrite a backup of this cluster, unless it has other cells or newer state.
     #[arg(long)]
     force: bool,

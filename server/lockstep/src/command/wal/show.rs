@@ -223,6 +223,7 @@ pub(super) fn error_json(error: &RecoveryError) -> Value {
     let mut json = json!({ "error": error.to_string() });
     match error {
         RecoveryError::Corrupt(corruption)
+        | RecoveryError::LastBatchDamaged { damage: corruption, .. }
         | RecoveryError::Foreign(corruption)
         | RecoveryError::Inconsistent(corruption) => {
             json["file"] = json!(corruption.file.to_string());

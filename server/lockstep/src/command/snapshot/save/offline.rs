@@ -11,7 +11,9 @@ use lockstep_core::table::{Limits, Table};
 use lockstep_core::{RecordHead, Restore};
 use lockstep_node::locations;
 use lockstep_wal::disk::{DiskError, ShardId};
-use lockstep_wal::{RecordKind, SnapshotFileError, Superblock, inspect, load_snapshot};
+use lockstep_wal::{
+    RecordKind, RecoveryError, SnapshotFileError, Superblock, inspect, load_snapshot, salvage,
+};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
 use lockstep_wire::{CellId, CellSet, Lineage, SnapshotId};
 
@@ -21,6 +23,11 @@ use crate::backup::format::BackupHeader;
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
 use crate::command::wal::{OpenDirectory, exit_code, open};
+
+/// What to do about a backup without the WAL's last batch.
+const DROPPED_BATCH_ADVICE: &str = "That write may have been an acknowledged lease or change of policy, so \
+    restore with `--grace safe`, and then apply the policy again. If the policy was about to permit longer \
+    leases, choose a grace period that outlasts them. See docs/ops/restore.md#a-damaged-last-batch";
 
 /// A cell's state at the end of its log.
 struct LastState {
@@ -56,7 +63,7 @@ pub(super) async fn from_directory(
         let selected = opened.superblock.placement().shard(shard.0).cells.iter();
         let selected: Vec<CellId> = selected.filter(|cell| only.is_none_or(|only| only == *cell)).collect();
         if !selected.is_empty() {
-            last_states(data, &mut opened, shard, &selected, &mut states)?;
+            last_states(args, data, &mut opened, shard, &selected, &mut states)?;
         }
     }
     if states.is_empty() {
@@ -116,6 +123,7 @@ async fn write_states(states: Vec<LastState>, file: &mut Output) -> Result<Vec<S
 /// Replays a shard's WAL into `states`. Skips the cells that have retired, or have not received any state
 /// yet.
 fn last_states(
+    args: &SaveArgs,
     data: &Path,
     opened: &mut OpenDirectory,
     shard: ShardId,
@@ -128,7 +136,8 @@ fn last_states(
     let mut restores: BTreeMap<CellId, Restore> =
         selected.iter().map(|cell| (*cell, Restore::new())).collect();
     let mut with_state = CellSet::default();
-    let inspected = inspect(directory, &opened.superblock, shard, &mut |_, record| {
+    let read_log = if args.drop_damaged_last_batch { salvage } else { inspect };
+    let inspected = read_log(directory, &opened.superblock, shard, &mut |_, record| {
         if record.kind == RecordKind::Retired {
             restores.remove(&record.cell);
         }
@@ -141,11 +150,22 @@ fn last_states(
             with_state = with_state.union(CellSet::of(record.cell));
         }
     });
-    let inspection = inspected
-        .map_err(|error| Failure { message: format!("{path}: {error}"), code: exit_code(&error) })?;
+    let inspection = inspected.map_err(|error| {
+        let mut message = format!("{path}: {error}");
+        if matches!(error, RecoveryError::LastBatchDamaged { .. }) {
+            message += ".\nIf a majority of the nodes cannot start, --drop-damaged-last-batch saves this \
+                        directory without that batch. ";
+            message += DROPPED_BATCH_ADVICE;
+        }
+        Failure { message, code: exit_code(&error) }
+    })?;
+    let end = format!("{} at offset {}", inspection.tail_file(shard), inspection.end_offset);
     if inspection.is_torn {
+        print_stderr(&format!("{path}: ignoring a torn batch at the end of the WAL, in {end}"));
+    }
+    if inspection.has_damaged_last_batch {
         print_stderr(&format!(
-            "{path}: ignoring a torn batch at the end of the WAL; it was never acknowledged"
+            "warning: {path}: omitting the damaged last batch of the WAL, in {end}. {DROPPED_BATCH_ADVICE}"
         ));
     }
     restores.retain(|cell, _| with_state.contains(*cell));
