@@ -105,7 +105,8 @@ pub enum RecoveryError {
     /// A corrupt batch is followed by later batches, so it is not a torn write.
     Corrupt(Damage),
     /// The last batch is corrupt in a way that a torn write does not explain, so it may have been
-    /// acknowledged. [`salvage`](crate::salvage) can read the log without it.
+    /// acknowledged. Wide damage can also hide later batches. [`salvage`](crate::salvage) can read the log up
+    /// to the damage.
     LastBatchDamaged {
         /// The batch's location.
         damage: Damage,
@@ -116,6 +117,8 @@ pub enum RecoveryError {
     Foreign(Damage),
     /// A batch is malformed, or a cell has a gap within its entries or after its newest snapshot.
     Inconsistent(Damage),
+    /// A reader of a running node's log met a different error in each attempt, so none is evidence of damage.
+    KeepsChanging,
     /// The disk failed.
     Disk {
         /// The affected file, or `None` for the directory.
@@ -137,7 +140,8 @@ impl RecoveryError {
 
 impl fmt::Display for RecoveryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const REMEDY: &str = "nothing was changed; repair the disk or replace this replica";
+        const REMEDY: &str = "nothing was changed. Keep this directory, and repair the disk, or replace this \
+            node if the other members have a majority; see docs/ops/runbook.md#a-disk-fails-or-data-is-corrupt";
         match self {
             RecoveryError::NotFormatted => f.write_str("the data directory is not formatted (no superblock)"),
             RecoveryError::AlreadyFormatted { file } => {
@@ -170,13 +174,16 @@ impl fmt::Display for RecoveryError {
             RecoveryError::Corrupt(damage) => write!(f, "the log is damaged: {damage}; {REMEDY}"),
             RecoveryError::LastBatchDamaged { damage, sector } => write!(
                 f,
-                "the log is damaged: {damage}. This is its last batch, which may have been acknowledged: a \
-                 torn write does not explain the sector at offset {sector}; {REMEDY}"
+                "the log is damaged: {damage}. No valid batch follows, but a torn write does not explain the \
+                 sector at offset {sector}, so the damage may hide acknowledged writes; {REMEDY}"
             ),
             RecoveryError::Foreign(damage) => {
                 write!(f, "the log contains a misplaced batch: {damage}; {REMEDY}")
             }
             RecoveryError::Inconsistent(damage) => write!(f, "the log is inconsistent: {damage}; {REMEDY}"),
+            RecoveryError::KeepsChanging => f.write_str(
+                "the log changed during every attempt to read it; try again when the node is less busy",
+            ),
             // The lock applies to the whole directory, so omit the file name.
             RecoveryError::Disk { file: _, error: DiskError::Locked } => DiskError::Locked.fmt(f),
             RecoveryError::Disk { file: Some(file), error } => write!(f, "{file}: {error}"),

@@ -180,16 +180,7 @@ impl OpenDirectory {
 
     /// Scans a shard, retrying transient errors.
     fn scan(&mut self, shard: u16, selection: Option<Selection>) -> Result<ShardSummary, RecoveryError> {
-        let mut last_error = None;
-        for _ in 0..READ_ATTEMPTS_MAX {
-            match self.scan_once(shard, selection) {
-                Ok(summary) => return Ok(summary),
-                Err(error) if last_error == Some(error) => break,
-                Err(error) => last_error = Some(error),
-            }
-            std::thread::sleep(RETRY_INTERVAL);
-        }
-        Err(last_error.expect("every failed attempt records an error"))
+        read_until_stable(|| self.scan_once(shard, selection))
     }
 
     fn scan_once(&mut self, shard: u16, selection: Option<Selection>) -> Result<ShardSummary, RecoveryError> {
@@ -222,6 +213,21 @@ impl OpenDirectory {
             summary::on_record(cells, selection, lsn, &record);
         })
     }
+}
+
+/// Calls `read` until it succeeds, or fails twice in a row with the same error.
+fn read_until_stable<T>(mut read: impl FnMut() -> Result<T, RecoveryError>) -> Result<T, RecoveryError> {
+    let mut previous = None;
+    for _ in 0..READ_ATTEMPTS_MAX {
+        match read() {
+            // A listed segment was recycled. The error does not say which, so a repetition shows nothing.
+            Err(RecoveryError::Disk { file: None, error: DiskError::NotFound }) => previous = None,
+            Err(error) if previous != Some(error) => previous = Some(error),
+            outcome => return outcome,
+        }
+        std::thread::sleep(RETRY_INTERVAL);
+    }
+    Err(RecoveryError::KeepsChanging)
 }
 
 fn run_inspect(args: &InspectArgs) -> u8 {
@@ -390,6 +396,38 @@ pub(super) fn exit_code(error: &RecoveryError) -> u8 {
         RecoveryError::NotFormatted
         | RecoveryError::AlreadyFormatted { .. }
         | RecoveryError::UnsupportedVersion { .. }
+        | RecoveryError::KeepsChanging
         | RecoveryError::Disk { .. } => exit::FAILED,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockstep_wal::Damage;
+    use lockstep_wal::disk::SegmentSequence;
+
+    use super::*;
+
+    /// Returns the exit code if successive reads find these sectors damaged, and later reads succeed.
+    fn exit_code_after(sectors: impl IntoIterator<Item = u64>) -> u8 {
+        let file = FileName::Segment { shard: ShardId(0), sequence: SegmentSequence(1) };
+        let damage = Damage { file, offset: 0, after: None, before: None };
+        let mut errors = sectors.into_iter().map(|sector| RecoveryError::LastBatchDamaged { damage, sector });
+        let outcome = read_until_stable(|| errors.next().map_or(Ok(()), Err));
+        outcome.map_or_else(|error| exit_code(&error), |()| 0)
+    }
+
+    #[test]
+    fn only_damage_that_is_read_twice_is_corruption() {
+        assert_eq!(exit_code_after([512]), 0);
+        assert_eq!(exit_code_after([512, 1024]), 0);
+        assert_eq!(exit_code_after([512, 1024, 1024]), exit::CORRUPT);
+        assert_eq!(exit_code_after((0..100_000).step_by(512)), exit::FAILED);
+    }
+
+    #[test]
+    fn segments_that_are_recycled_during_reads_are_not_an_error() {
+        let mut errors = [RecoveryError::Disk { file: None, error: DiskError::NotFound }; 3].into_iter();
+        assert_eq!(read_until_stable(|| errors.next().map_or(Ok(()), Err)), Ok(()));
     }
 }

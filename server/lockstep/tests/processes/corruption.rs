@@ -126,10 +126,10 @@ fn bit_flip_in_the_last_batch_does_not_grant_a_lease_twice() {
     let damaged = cli.spawn("serve --config node-2.toml");
     let second = cli.run(&format!("{} --timeout 3s", acquire("second.key")));
     assert_ne!(second.code, Some(0), "the lease was granted twice: {second:?}");
-    let refused = expect_exit(damaged, 78, "This is its last batch");
+    let refused = expect_exit(damaged, 78, "No valid batch follows");
     assert!(refused.contains(&format!("at offset {}", last.offset)), "{refused:?}");
     assert!(contents(&cluster.nodes[1].data) == before, "the failed start changed the directory");
-    let json = cli.expect("wal verify data-2 --json", 65, "This is its last batch").json();
+    let json = cli.expect("wal verify data-2 --json", 65, "No valid batch follows").json();
     assert_eq!(number(&json["offset"]), last.offset, "{json}");
 
     cluster.start_node(0);

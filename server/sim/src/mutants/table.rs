@@ -63,7 +63,8 @@ pub const TABLE: &[Case] = &[
     product(Mutant::CancelForgetsGrant, Trial::Random, 300).with_first_seed(2),
     product(Mutant::TokenFromCounter, Trial::Random, 300),
     product(Mutant::TruncateAtCorruption, Trial::Random, 300).with_first_seed(2),
-    product(Mutant::DamageTakenForTear, Trial::Scenario(scenarios::corruption_after_crash), 20),
+    product(Mutant::DamageTakenForTear, Trial::Scenario(scenarios::corruption_after_crash), 20)
+        .with_first_seed(3),
     product(Mutant::ContinueAfterFailedSync, Trial::Plan(plans::failing_disks), 60),
     product(Mutant::CommitOlderTerm, Trial::Scenario(scenarios::older_term_on_a_majority), 100)
         .with_first_seed(2),

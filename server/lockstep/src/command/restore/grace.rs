@@ -87,7 +87,8 @@ impl Choices {
         let observed = if has_all_cells {
             format!(
                 "no lock is granted for {}.\n  It is enough if no namespace has begun to use a longer lease \
-                 or min-hold since the backup",
+                 or min-hold since the backup, or in writes that the backup lacks, as after \
+                 --drop-damaged-last-batch",
                 describe_periods(&self.get(Grace::Observed))
             )
         } else {

@@ -249,6 +249,7 @@ pub(super) fn error_json(error: &RecoveryError) -> Value {
         | RecoveryError::SuperblocksDiffer
         | RecoveryError::BadGeometry { .. }
         | RecoveryError::NoSegments { .. }
+        | RecoveryError::KeepsChanging
         | RecoveryError::Disk { file: None, .. } => {}
     }
     json

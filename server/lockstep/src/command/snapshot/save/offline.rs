@@ -25,9 +25,9 @@ use crate::command::failure::Failure;
 use crate::command::wal::{OpenDirectory, exit_code, open};
 
 /// What to do about a backup without the WAL's last batch.
-const DROPPED_BATCH_ADVICE: &str = "That write may have been an acknowledged lease or change of policy, so \
-    restore with `--grace safe`, and then apply the policy again. If the policy was about to permit longer \
-    leases, choose a grace period that outlasts them. See docs/ops/restore.md#a-damaged-last-batch";
+const DROPPED_BATCH_ADVICE: &str = "The damage may hide acknowledged writes, such as a long lease or a change \
+    of policy, so restore with `--grace safe`, and then apply the policy again. If you had just raised \
+    `max_lease`, choose a grace period that outlasts the new limit. See docs/ops/restore.md#a-damaged-last-batch";
 
 /// A cell's state at the end of its log.
 struct LastState {
@@ -153,8 +153,8 @@ fn last_states(
     let inspection = inspected.map_err(|error| {
         let mut message = format!("{path}: {error}");
         if matches!(error, RecoveryError::LastBatchDamaged { .. }) {
-            message += ".\nIf a majority of the nodes cannot start, --drop-damaged-last-batch saves this \
-                        directory without that batch. ";
+            message += "\nIf a majority of the nodes cannot start, --drop-damaged-last-batch saves this \
+                        directory up to the damage. ";
             message += DROPPED_BATCH_ADVICE;
         }
         Failure { message, code: exit_code(&error) }
@@ -165,7 +165,7 @@ fn last_states(
     }
     if inspection.has_damaged_last_batch {
         print_stderr(&format!(
-            "warning: {path}: omitting the damaged last batch of the WAL, in {end}. {DROPPED_BATCH_ADVICE}"
+            "warning: {path}: omitting the damaged end of the WAL, from {end}. {DROPPED_BATCH_ADVICE}"
         ));
     }
     restores.retain(|cell, _| with_state.contains(*cell));
