@@ -103,8 +103,6 @@ marks! {
     SnapshotInstalled => "a leader's snapshot was installed",
     /// Log: recovery rejected a corrupt log.
     CorruptLogRejected => "recovery rejected a corrupt log",
-    /// Log: recovery refused to take a damaged last batch for a torn write.
-    DamagedLastBatchRejected => "recovery rejected a damaged last batch",
     /// Log: a disk error stopped a log.
     DiskFailed => "a disk error stopped a log",
     /// Log: appends waited for free space.

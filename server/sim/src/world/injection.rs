@@ -2,7 +2,6 @@
 
 use lockstep_shard::ShardExit;
 use lockstep_wal::Failure;
-use lockstep_wal::RecoveryError;
 use lockstep_wal::disk::SegmentSequence;
 use lockstep_wal::memory::Corruption;
 use lockstep_wire::{FeatureLevel, LogIndex};
@@ -239,9 +238,6 @@ impl World {
                 self.fabric.trace.record(now, &words, || format!("node {node} does not start: {error}"));
                 if is_explained {
                     self.checkers.hit(Mark::CorruptLogRejected);
-                    if matches!(error, RecoveryError::LastBatchDamaged { .. }) {
-                        self.checkers.hit(Mark::DamagedLastBatchRejected);
-                    }
                 } else {
                     self.checkers.on_recovery_failed(Plan::node_id(node), &error.to_string());
                 }
