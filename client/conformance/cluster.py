@@ -119,7 +119,7 @@ class Cluster:
         )
         for node in self.nodes:
             self._configure(node, settings)
-            self.run(f"restore empty.backup --config {node}.toml --epoch {EPOCH} --grace {grace}")
+        self.restore(f"empty.backup --epoch {EPOCH} --grace {grace}")
         self.run("token create unknown.token")
         (self.directory / "policy.toml").write_text(f"""
             principals."cert:app" = {{}}
@@ -130,6 +130,12 @@ class Cluster:
         self._start(self.nodes)
         self.operate("policy apply policy.toml")
         self._start(PROXIES)
+
+    def restore(self, arguments):
+        """Restores the stopped nodes, and leaves them stopped. Only the first one may still have data."""
+        first, *others = self.nodes
+        with self.started(*others):
+            self.run(f"restore --config {first}.toml {arguments}")
 
     def _configure(self, node, settings=""):
         self.issue(node)

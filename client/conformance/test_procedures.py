@@ -158,7 +158,7 @@ def test_all_languages_recover_from_a_restore(cluster, services):
     with cluster.killed(*NODES):
         for node in NODES:
             (cluster.directory / node).rename(cluster.directory / f"{node}-old")
-            cluster.run(f"restore latest.backup --config {node}.toml --epoch {EPOCH + 1} --grace safe")
+        cluster.restore(f"latest.backup --epoch {EPOCH + 1} --grace safe")
         # An operator starts the nodes one at a time, so the first has no quorum for a while.
         with cluster.started(NODES[0]):
             time.sleep(TTL)

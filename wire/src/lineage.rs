@@ -6,7 +6,7 @@ use crate::{BootstrapId, Epoch};
 
 /// The next step if only some members of a cell were restored, for the nodes' logs and for `lockstep health`.
 pub const MIXED_RESTORE_ADVICE: &str =
-    "For the steps, see \"Only some nodes were restored\" in docs/ops/restore.md";
+    "For the steps, see \"Only some nodes were restored\" in docs/ops/runbook.md";
 
 structs! {
     /// Identifies one history of a cell. A restore or a reformat starts another, even under the same cluster

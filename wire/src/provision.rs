@@ -1,17 +1,22 @@
 //! The messages of a node whose data directory is empty (`docs/reference/protocol.md`, `Provision`).
 //!
-//! Such a node rejects every Hello with [`Status::NoData`], and then serves one Provision request.
+//! Such a node rejects every Hello with [`Status::NoData`], and then serves one Provision request or one
+//! delivery of a restored state.
 
 use crate::cursor::{DecodeResult, Reader};
 use crate::field::{self, Field, Max, put_detail};
 use crate::hello::Endpoint;
-use crate::limit::{ADDRESS_BYTES_MAX, MEMBERS_MAX};
+use crate::limit::{ADDRESS_BYTES_MAX, CELLS_MAX, MEMBERS_MAX};
 use crate::reply::DETAIL_BYTES_MAX;
 use crate::rows::Rows;
-use crate::{CellSet, ClusterId, NodeId, Status};
+use crate::{CellSet, ClusterId, NodeId, SnapshotId, Status};
 
 /// The frame kind of a Provision request.
 pub const KIND: u16 = 0x0002;
+/// The frame kind of a [`Delivery`], and of the parts that follow it.
+pub const DELIVERY_KIND: u16 = 0x0003;
+/// Maximum total size of a delivery's snapshots. They have a policy and routes, but no sessions or locks.
+pub const DELIVERY_BYTES_MAX: u64 = 128 << 20;
 
 structs! {
     /// A member that a joining node can contact.
@@ -58,6 +63,45 @@ impl<'a> Assignment<'a> {
     /// Fails if the input is malformed.
     pub fn decode(body: &'a [u8]) -> DecodeResult<Assignment<'a>> {
         field::decode(body, "assignment")
+    }
+}
+
+structs! {
+    /// Announces the snapshot of one cell.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct DeliveredSnapshot {
+        /// The last entry that it includes.
+        pub id: SnapshotId,
+        /// Its size.
+        pub bytes: u64,
+    }
+
+    /// A request to fill the directory with a restored state. The snapshots follow in further frames, each of
+    /// which has a part of one snapshot. Every frame gets a [`ProvisionReply`], and the last one gets it when
+    /// the state is durable.
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    pub struct Delivery<'a> {
+        /// [`EmptyNode::nonce`], so that a delayed request cannot fill a later directory.
+        pub nonce: u64,
+        /// The cluster id.
+        pub cluster: ClusterId,
+        /// The snapshot of every cell, by cell id.
+        pub snapshots: Rows<'a, DeliveredSnapshot> as Max<CELLS_MAX>,
+    }
+}
+
+impl<'a> Delivery<'a> {
+    /// Appends the encoding to `out`.
+    pub fn put(&self, out: &mut Vec<u8>) {
+        Field::put(self, out);
+    }
+
+    /// Decodes the message body.
+    ///
+    /// # Errors
+    /// Fails if the input is malformed.
+    pub fn decode(body: &'a [u8]) -> DecodeResult<Delivery<'a>> {
+        field::decode(body, "delivery")
     }
 }
 
@@ -145,6 +189,19 @@ mod tests {
         );
         assert_eq!(Assignment::decode(&bytes), Ok(assignment));
         assert!((0..bytes.len()).all(|len| Assignment::decode(&bytes[..len]).is_err()));
+    }
+
+    #[test]
+    fn delivery_has_a_fixed_encoding() {
+        let id = SnapshotId { index: crate::LogIndex(3), term: crate::Term(4) };
+        let snapshots = [DeliveredSnapshot { id, bytes: 5 }];
+        let delivery = Delivery { nonce: 9, cluster: ClusterId([7; 16]), snapshots: Rows::Slice(&snapshots) };
+        let mut bytes = Vec::new();
+        delivery.put(&mut bytes);
+        let row = [3, 4, 5].map(u64::to_le_bytes).concat();
+        assert_eq!(bytes, [&9_u64.to_le_bytes()[..], &[7; 16], b"\x01\0", &row].concat());
+        assert_eq!(Delivery::decode(&bytes), Ok(delivery));
+        assert!((0..bytes.len()).all(|len| Delivery::decode(&bytes[..len]).is_err()));
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub use self::diagnosis::{LockHistory, PastHold};
 #[doc(hidden)]
 pub use self::probe::*;
 #[doc(hidden)]
-pub use self::provision::{EmptyNodeInfo, provision};
+pub use self::provision::{EmptyNodeInfo, deliver, provision};
 use crate::api::backoff::Redirects;
 use crate::api::client::Client;
 use crate::api::session::ClosedSessionInfo;

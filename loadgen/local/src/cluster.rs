@@ -267,6 +267,11 @@ pub fn config(node: &NodeSpec, nodes: &[NodeSpec], extra_config: &str) -> String
         format!("  {{ name = 'n{id}', client = '{client}', peer = '{peer}' }},\n")
     });
     let members: String = members.collect();
+    // Applies if the node formats its directory itself, as in a restore.
+    let mut extra_config = extra_config.to_owned();
+    if !extra_config.contains("segment_mib") {
+        extra_config.insert_str(0, &format!("cluster.segment_mib = {SEGMENT_MIB}\n"));
+    }
     format!(
         "data = {:?}\nname = 'n{}'\ncluster.members = [\n{members}]\n{extra_config}\n",
         node.data, node.id

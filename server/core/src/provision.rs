@@ -9,6 +9,9 @@
 //! - A new cluster id goes to the first member alone, and the others copy it from a running node. Concurrent
 //!   runs of `lockstep init` therefore agree.
 
+pub mod delivery;
+pub mod restore;
+
 use std::collections::BTreeSet;
 
 use lockstep_wire::policy::Delegation;
@@ -20,6 +23,8 @@ use crate::NodeAdmin;
 
 /// The status and detail with which to reject a request.
 pub type Rejection<'a> = (Status, &'a str);
+
+const RESTARTED: Rejection<'static> = (Status::Conflict, "the node has restarted since it was queried");
 
 /// Checks that a caller may provision an empty node.
 ///
@@ -123,7 +128,7 @@ pub fn validate<'a>(
     assignment: &Assignment<'_>,
 ) -> Result<(), Rejection<'a>> {
     if assignment.nonce != node.nonce {
-        return Err((Status::Conflict, "the node has restarted since it was queried"));
+        return Err(RESTARTED);
     }
     let is_id_valid = match assignment.contacts.iter().map(|contact| contact.node).max() {
         Some(highest) => assignment.node > highest,

@@ -235,6 +235,17 @@ pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error
     Ok(health)
 }
 
+/// Returns whether so many voters of a cell are empty that the others are no majority.
+pub fn has_lost_majority(members: &StatusReplies) -> bool {
+    let statuses = members.values().flatten().filter(|status| status::has_seen_bootstrap(status));
+    let voters: BTreeSet<&String> = match statuses.max_by_key(|status| status.committed) {
+        Some(status) => status.members.iter().filter(|it| it.is_voter).map(|it| &it.address).collect(),
+        None => members.keys().collect(),
+    };
+    let empty = voters.iter().filter(|address| members.get(**address).is_some_and(is_empty_node)).count();
+    empty > 0 && 2 * empty >= voters.len()
+}
+
 /// Reports the nodes that have outlived a restore.
 fn check_epochs(cells: &[(CellId, StatusReplies)]) -> Option<Finding> {
     let replies = cells.iter().flat_map(|(_, members)| members);
@@ -381,7 +392,8 @@ impl CellFindings {
         }
         if status::is_none_bootstrapped(members) && members.values().any(is_empty_node) {
             if members.values().flatten().any(|status| status.lineage.epoch.0 > 0) {
-                let advice = "some nodes have no data; run the same `lockstep restore` on each of them";
+                let advice = "some nodes have no data; if `lockstep restore` is no longer running, \
+                    run it again on the same host";
                 return self.unavailable("waiting for restore", advice);
             }
             return self.unavailable(WAITING_FOR_INIT, "some nodes have no data; rerun `lockstep init`");
@@ -393,7 +405,11 @@ impl CellFindings {
         } else {
             "no leader"
         };
-        self.unavailable(kind, status::leaderless_reason(members));
+        let mut reason = status::leaderless_reason(members);
+        if members.values().any(is_empty_node) {
+            reason += &format!(". {LOST_GROUP_ADVICE}");
+        }
+        self.unavailable(kind, reason);
         let slow =
             members.values().flatten().filter(|it| status::election::is_disk_slow(it) && !it.is_disk_slow);
         for (node, ms) in slow.map(|it| (it.node, it.wal_write_ms)).collect::<BTreeMap<_, _>>() {
@@ -406,11 +422,7 @@ impl CellFindings {
             replies.max_by_key(|status| (status::has_seen_bootstrap(status), status.term, status.committed));
         for member in newest.iter().flat_map(|status| &status.members) {
             if members.get(&member.address).is_some_and(is_empty_node) {
-                let text = format!(
-                    "node {} has an empty data directory; if a majority has lost its data, follow \"Recover \
-                     from quorum loss\" in docs/ops/restore.md",
-                    member.node
-                );
+                let text = format!("node {} has an empty data directory", member.node);
                 self.degraded("member state lost", Some(member.node), text);
             } else if !member.address.is_empty() && reply_from(members, member.node).is_none() {
                 let text = format!("node {} is not responding at {}", member.node, member.address);

@@ -6,6 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use lockstep_core::provision::delivery::InitialState;
 use lockstep_core::table::{Limits, Table};
 use lockstep_io::IoMode;
 use lockstep_io::storage::DataDirectory;
@@ -20,7 +21,7 @@ use crate::format::{FormatOptions, Sizing, choose_segment_bytes, is_ignored, ran
 use crate::node::Node;
 use crate::ports::Ports;
 use crate::requirements::{NodeSize, check_host};
-use crate::restore::{InitialState, restore};
+use crate::restore::restore;
 
 /// Small segments keep the disk usage of five replicas low.
 const SEGMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;

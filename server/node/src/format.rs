@@ -15,9 +15,10 @@ use lockstep_wal::{RECOMMENDED_SEGMENTS, RecoveryError, Superblock};
 use lockstep_wire::{CellSet, ClusterId, Incarnation, NodeId};
 
 use crate::cpus::ShardCpus;
-use crate::directory::low_space_warning;
+use crate::directory::{LockedDirectory, low_space_warning};
 use crate::error::NodeError;
 use crate::marker::RESTORING_FILE;
+use crate::old_data;
 use crate::random::fill_random;
 use crate::shard_count::ShardCount;
 
@@ -92,6 +93,15 @@ pub(crate) fn random_cluster() -> Result<ClusterId, NodeError> {
 /// Fails if the options are invalid, the directory is already formatted or contains other files, or a
 /// system call fails.
 pub fn format(path: &Path, format: &FormatOptions, files: &[(&str, &str)]) -> Result<Formatted, NodeError> {
+    format_and_lock(path, format, files).map(|(_, formatted)| formatted)
+}
+
+/// Like [`format`], but keeps the directory locked.
+pub(crate) fn format_and_lock(
+    path: &Path,
+    format: &FormatOptions,
+    files: &[(&str, &str)],
+) -> Result<(LockedDirectory, Formatted), NodeError> {
     let data_error = |reason: String| NodeError::Data { path: path.to_owned(), reason };
     let hosted = format.hosted.count();
     let shards = ShardCount::choose(path, hosted, &format.sizing);
@@ -141,20 +151,26 @@ pub fn format(path: &Path, format: &FormatOptions, files: &[(&str, &str)]) -> Re
         };
         data_error(shortage.unwrap_or_else(|| error.to_string()))
     })?;
-    Ok(Formatted { shards, segment_bytes, warning: low_space_warning(&mut directory, &superblock) })
+    let warning = low_space_warning(&mut directory, &superblock);
+    Ok((LockedDirectory { directory, superblock }, Formatted { shards, segment_bytes, warning }))
 }
 
 /// Returns whether the data directory is missing or empty, or was only partly formatted.
 ///
 /// # Errors
 ///
-/// Fails if the directory is inaccessible, or is unformatted and contains unrelated files.
+/// Fails if the directory is inaccessible or half moved, or is unformatted and contains unrelated files.
 pub fn is_empty(data: &Path) -> Result<bool, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
     let mut directory = match DataDirectory::open(data) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
         result => result.map_err(|error| data_error(error.to_string()))?,
     };
+    if old_data::is_half_moved(data).map_err(|error| data_error(error.to_string()))? {
+        let reason = "a restore was interrupted while it moved the old data; \
+            run `lockstep restore` again on this host";
+        return Err(NodeError::Unusable { path: data.to_owned(), reason: reason.to_owned() });
+    }
     let files = directory.list().map_err(|error| data_error(error.to_string()))?;
     let has = |name| files.iter().any(|(file, _)| *file == name);
     let is_empty = files.is_empty() || (has(FileName::FormatMarker) && !has(FileName::Superblock));
@@ -221,7 +237,7 @@ pub(crate) fn free_bytes(path: &Path) -> Option<u64> {
 
 /// Whether a directory counts as empty despite this entry.
 pub(crate) fn is_ignored(name: &str) -> bool {
-    name == "lost+found" || name.starts_with(probe::SCRATCH_PREFIX)
+    name == "lost+found" || name.starts_with(probe::SCRATCH_PREFIX) || name.starts_with(old_data::PREFIX)
 }
 
 /// Returns the name of a file that Lockstep did not create and does not ignore.

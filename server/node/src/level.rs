@@ -43,3 +43,14 @@ pub(crate) fn mark_used(data: &Path) -> io::Result<()> {
     File::create(data.join(format!("{MARKER_PREFIX}{max}")))?.sync_all()?;
     File::open(data)?.sync_all()
 }
+
+/// Durably removes the records of all versions, from a directory that no longer has data.
+pub(crate) fn unmark(data: &Path) -> io::Result<()> {
+    for entry in data.read_dir()? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(MARKER_PREFIX) {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    File::open(data)?.sync_all()
+}

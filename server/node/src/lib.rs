@@ -18,6 +18,7 @@ pub mod locations;
 pub mod marker;
 mod memory;
 mod node;
+pub mod old_data;
 mod ports;
 mod random;
 mod report;

@@ -14,12 +14,6 @@ pub fn is_marked(data: &Path) -> bool {
     data.join(RESTORING_FILE).exists()
 }
 
-/// Durably marks the directory.
-pub(crate) fn mark_restoring(data: &Path) -> io::Result<()> {
-    File::create(data.join(RESTORING_FILE))?;
-    File::open(data)?.sync_all()
-}
-
 /// Durably removes the marker.
 pub(crate) fn unmark(data: &Path) -> io::Result<()> {
     std::fs::remove_file(data.join(RESTORING_FILE))?;

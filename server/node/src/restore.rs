@@ -1,74 +1,62 @@
 //! Writes restored cell states into an empty data directory.
 //!
-//! A directory that contains any other cell data is left untouched. An interrupted restore can be repeated.
+//! The directory is [marked](crate::marker) until it has every cell, and locked while it is being filled. The
+//! files of a restore that has failed or was killed are discarded.
 
+use std::error::Error;
+use std::fs::File;
 use std::path::Path;
 
-use lockstep_core::table::{Limits, Table, TableLoader};
+use lockstep_core::provision::delivery::InitialState;
 use lockstep_io::storage::DataDirectory;
 use lockstep_shard::UnsupportedLevel;
-use lockstep_wal::disk::{DiskError, ShardId};
-use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect, load_snapshot, lock_directory};
+use lockstep_wal::disk::{DiskError, FileName, ShardId, Storage as _, StorageRead as _};
+use lockstep_wal::{Failure, Log, RecordKind, Superblock, inspect};
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::{CellId, CellSet, SnapshotId};
 
+use crate::directory::LockedDirectory;
 use crate::error::NodeError;
-use crate::format::{FormatOptions, Formatted, JOIN_FILE, format, is_empty};
-use crate::locations::DIRECTORY_FILE;
+use crate::format::{FormatOptions, Formatted, format_and_lock};
 use crate::random::random;
 use crate::{level, marker};
 
-/// The state that a restored cell starts from.
-#[derive(Debug)]
-pub struct InitialState {
-    /// The cell to restore.
-    pub cell: CellId,
-    /// Index and term of the last entry included in `table`.
-    pub id: SnapshotId,
-    /// The restored lock table.
-    pub table: Table,
-}
-
-/// The result of a restore.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RestoreOutcome {
-    /// Every cell already had exactly this state, so nothing was written.
-    pub was_already_restored: bool,
-    /// `None` if the directory was already formatted.
-    pub formatted: Option<Formatted>,
-}
-
-/// Formats the directory if it is empty, and writes the initial state of every cell.
+/// Checks that this version can run the states.
 ///
 /// # Errors
-/// Fails if the directory is in use, was formatted with other options or contains records from anything but
-/// the same restore, if this version lacks a state's feature level, or on an I/O error.
+/// Fails if it lacks a state's feature level.
+pub fn check_levels(states: &[InitialState]) -> Result<(), UnsupportedLevel> {
+    let levels = level::supported();
+    match states.iter().find(|state| !levels.contains(state.table.level())) {
+        Some(state) => Err(UnsupportedLevel { cell: state.cell, level: state.table.level(), levels }),
+        None => Ok(()),
+    }
+}
+
+/// Formats an empty directory, and writes the initial state of every cell.
+///
+/// # Errors
+/// Fails if the directory is in use or not empty, if this version lacks a state's feature level, or on an I/O
+/// error.
 pub fn restore(
     data: &Path,
     options: &FormatOptions,
     states: &mut [InitialState],
-) -> Result<RestoreOutcome, NodeError> {
+) -> Result<Formatted, NodeError> {
+    check_levels(states)
+        .map_err(|error| NodeError::Data { path: data.to_owned(), reason: error.to_string() })?;
+    discard_interrupted(data)?;
+    // If the files cannot be discarded now, the next start or restore tries again.
+    fill(data, options, states).inspect_err(|_| drop(discard_interrupted(data)))
+}
+
+fn fill(data: &Path, options: &FormatOptions, states: &mut [InitialState]) -> Result<Formatted, NodeError> {
     let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
-    for InitialState { cell, table, .. } in &*states {
-        let level = table.level();
-        let levels = level::supported();
-        if !levels.contains(level) {
-            return Err(data_error(UnsupportedLevel { cell: *cell, level, levels }.to_string()));
-        }
-    }
-    let mut formatted = None;
-    if is_empty(data)? {
-        formatted = Some(format(data, options, &[(marker::RESTORING_FILE, "")])?);
-    }
-    let Target { mut directory, superblock, missing } = open_target(data, options, states)?;
-    let was_already_restored = missing.is_empty();
-    marker::mark_restoring(data)
-        .and_then(|()| level::mark_used(data))
-        .map_err(|error| data_error(error.to_string()))?;
-    for InitialState { cell, id, table } in states.iter_mut().filter(|it| missing.contains(&it.cell)) {
-        let salt = random()?;
-        let opened =
-            Log::open(&mut directory, &superblock, shard_of(&superblock, *cell), salt, &mut |_, _| {});
+    let (locked, formatted) = format_and_lock(data, options, &[(marker::RESTORING_FILE, "")])?;
+    let LockedDirectory { mut directory, superblock } = locked;
+    level::mark_used(data).map_err(|error| data_error(error.to_string()))?;
+    for InitialState { cell, id, table } in states {
+        let shard = ShardId(superblock.placement().shard_of(*cell).expect("a restored node has every cell"));
+        let opened = Log::open(&mut directory, &superblock, shard, random()?, &mut |_, _| {});
         let (mut log, _) = opened.map_err(|error| data_error(error.to_string()))?;
         table.begin_snapshot();
         let written = log.restore(&mut directory, *cell, *id, &mut |out| {
@@ -76,139 +64,68 @@ pub fn restore(
         });
         written.map_err(|failure| match failure {
             Failure::Disk { error: DiskError::NoSpace, .. } => data_error(format!(
-                "not enough disk space for the snapshot of cell {cell}; free some space and rerun the \
-                 command, or restore to a larger volume"
+                "not enough disk space for the snapshot of cell {cell}; free some space, or use a larger volume"
             )),
             _ => data_error(failure.to_string()),
         })?;
     }
-    // A waiting node opens the directory as soon as the marker is gone.
-    drop(directory);
     marker::unmark(data).map_err(|error| data_error(error.to_string()))?;
-    Ok(RestoreOutcome { was_already_restored, formatted })
+    Ok(formatted)
 }
 
-/// Checks, without changing it, that [`restore`] would not refuse the directory for its contents.
+/// Empties a directory that a restore has filled only in part. Does nothing to any other, or while the
+/// restore is still running.
 ///
 /// # Errors
-/// Fails if the directory is in use, or has other data than that of the same restore.
-pub fn check_target(
-    data: &Path,
-    options: &FormatOptions,
-    states: &mut [InitialState],
-) -> Result<(), NodeError> {
-    if is_empty(data)? { Ok(()) } else { open_target(data, options, states).map(drop) }
-}
-
-/// A locked directory that holds nothing but a part of the restore.
-struct Target {
-    directory: DataDirectory,
-    superblock: Superblock,
-    /// The cells that remain to be written.
-    missing: Vec<CellId>,
-}
-
-fn open_target(
-    data: &Path,
-    options: &FormatOptions,
-    states: &mut [InitialState],
-) -> Result<Target, NodeError> {
-    let data_error = |reason: String| NodeError::Data { path: data.to_owned(), reason };
-    let mut directory = DataDirectory::open(data).map_err(|error| data_error(error.to_string()))?;
-    let superblock = lock_directory(&mut directory).map_err(|error| data_error(error.to_string()))?;
-    let Superblock { cluster, node, cells, shards, .. } = superblock;
-    let requested_shards = options.sizing.shards.unwrap_or(shards);
-    if (cluster, node, cells, shards) != (options.cluster, options.node, options.cells, requested_shards) {
-        return Err(data_error(format!(
-            "directory is formatted for node {node} of cluster {cluster} with {cells} cells on {shards} \
-             shards, which does not match the configuration and the backup; {MOVE_ASIDE}"
-        )));
+/// Fails on an I/O error, or if the marked directory has data that no restore wrote.
+pub fn discard_interrupted(data: &Path) -> Result<(), NodeError> {
+    if !marker::is_marked(data) {
+        return Ok(());
     }
-    if superblock.hosted != CellSet::all(cells) {
-        let hosted = superblock.hosted;
-        return Err(data_error(format!("directory is formatted for cells {hosted} only; {MOVE_ASIDE}")));
-    }
-    // These would make the node join the old cluster, or dial its members.
-    if [JOIN_FILE, DIRECTORY_FILE].iter().any(|name| data.join(name).exists()) {
-        return Err(data_error(format!("directory already contains cluster data; {MOVE_ASIDE}")));
-    }
-    let mut missing = Vec::new();
-    for InitialState { cell, id, table } in states {
-        match inspect_cell(&mut directory, &superblock, shard_of(&superblock, *cell), *cell)
-            .map_err(data_error)?
-        {
-            CellContents::Empty => missing.push(*cell),
-            CellContents::Restored(existing)
-                if existing == *id && snapshot_matches(&mut directory, *cell, *id, table) => {}
-            CellContents::Restored(existing) => {
-                return Err(data_error(format!(
-                    "cell {cell} was already restored from a different backup or with a different \
-                     epoch or grace period (snapshot {existing}); to restore again, empty the directory"
-                )));
-            }
-            CellContents::Records => {
-                return Err(data_error(format!("directory already contains cluster data; {MOVE_ASIDE}")));
-            }
-        }
-    }
-    Ok(Target { directory, superblock, missing })
-}
-
-fn shard_of(superblock: &Superblock, cell: CellId) -> ShardId {
-    ShardId(superblock.placement().shard_of(cell).expect("a restored node has every cell"))
-}
-
-const MOVE_ASIDE: &str = "move its contents elsewhere, and keep them until the restored cluster works";
-
-/// A cell's existing data in a directory.
-enum CellContents {
-    Empty,
-    /// Only the records that a restore writes.
-    Restored(SnapshotId),
-    Records,
-}
-
-/// Classifies a cell's records without modifying the directory.
-fn inspect_cell(
-    directory: &mut DataDirectory,
-    superblock: &Superblock,
-    shard: ShardId,
-    cell: CellId,
-) -> Result<CellContents, String> {
-    let mut snapshot = None;
-    let mut has_more = false;
-    let result = inspect(directory, superblock, shard, &mut |_, record| {
-        if record.cell != cell {
-            return;
-        }
-        match record.kind {
-            RecordKind::Truncate => {}
-            RecordKind::Snapshot if snapshot.is_none() => {
-                snapshot = Some(SnapshotId { index: record.index, term: record.term });
-            }
-            RecordKind::Snapshot
-            | RecordKind::Entry
-            | RecordKind::HardState
-            | RecordKind::Manifest
-            | RecordKind::Bootstrapped
-            | RecordKind::Retired => has_more = true,
-        }
-    });
-    result.map_err(|error| error.to_string())?;
-    Ok(match snapshot {
-        _ if has_more => CellContents::Records,
-        Some(snapshot) => CellContents::Restored(snapshot),
-        None => CellContents::Empty,
+    discard(data).map_err(|error| NodeError::Data {
+        path: data.to_owned(),
+        reason: format!(
+            "cannot discard the files of an interrupted restore: {error}. \
+             See \"Empty a data directory\" in docs/ops/restore.md"
+        ),
     })
 }
 
-/// Returns whether the stored snapshot has the same epoch and digest as `table`.
-fn snapshot_matches(directory: &mut DataDirectory, cell: CellId, id: SnapshotId, table: &Table) -> bool {
-    let mut loader = TableLoader::new(Limits::default());
-    let read = load_snapshot(directory, cell, id, &mut |bytes| {
-        // `finish` reports the error again.
-        let _ = loader.push(bytes);
-    });
-    let loaded = read.ok().and_then(|()| loader.finish().ok());
-    loaded.is_some_and(|loaded| (loaded.epoch(), loaded.digest()) == (table.epoch(), table.digest()))
+fn discard(data: &Path) -> Result<(), Box<dyn Error>> {
+    let mut directory = DataDirectory::open(data)?;
+    match directory.lock() {
+        Ok(()) if marker::is_marked(data) => {}
+        Ok(()) | Err(DiskError::Locked) => return Ok(()),
+        Err(error) => return Err(error.into()),
+    }
+    if has_other_data(&mut directory)? {
+        return Err("the directory also has data that no restore wrote".into());
+    }
+    // With this marker and without the superblock, any remaining files count as an interrupted format.
+    File::create(data.join(FileName::FormatMarker.to_string()))?;
+    directory.sync_directory()?;
+    let mut files = directory.list()?;
+    files.sort_by_key(|(file, _)| (*file == FileName::FormatMarker, *file != FileName::Superblock));
+    for (file, _) in files {
+        directory.remove(file)?;
+        directory.sync_directory()?;
+    }
+    level::unmark(data)?;
+    Ok(marker::unmark(data)?)
+}
+
+/// An operator may have moved old files into a marked directory.
+fn has_other_data(directory: &mut DataDirectory) -> Result<bool, Box<dyn Error>> {
+    let files = Vec::from_iter(directory.list()?.into_iter().map(|(file, _)| file));
+    if !files.contains(&FileName::Superblock) {
+        return Ok(!files.is_empty() && !files.contains(&FileName::FormatMarker));
+    }
+    let superblock = Superblock::load(directory)?;
+    let mut has_run = false;
+    for shard in (0..superblock.shards).map(ShardId) {
+        inspect(directory, &superblock, shard, &mut |_, record| {
+            has_run |= !matches!(record.kind, RecordKind::Truncate | RecordKind::Snapshot);
+        })?;
+    }
+    Ok(has_run)
 }

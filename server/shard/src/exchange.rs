@@ -85,7 +85,7 @@ impl Exchanges {
             "cell {id} is in epoch {epoch} on this node, but the cluster has been restored with epoch {}, so \
              this replica must not grant locks again. Keep this node stopped, and keep its data. To check \
              the evidence, or to resume if the restore was a mistake, follow \"A node has halted\" in \
-             docs/ops/restore.md",
+             docs/ops/runbook.md",
             self.epoch
         )))
     }

@@ -1,4 +1,4 @@
-//! Queries and formats a node whose data directory is empty.
+//! Queries, formats and fills a node whose data directory is empty.
 
 use std::io;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use lockstep_wire::frame::{self, Assembler, Header};
 use lockstep_wire::hello::{Hello, HelloReply, PROTOCOL, Role};
 use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
-use lockstep_wire::provision::{self, Assignment, ProvisionReply};
+use lockstep_wire::provision::{self, Assignment, Delivery, ProvisionReply};
 use lockstep_wire::request::kind;
 use lockstep_wire::{CellId, ClusterId, Correlation, NodeId, Status};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,6 +16,9 @@ use crate::runtime::credentials::Credentials;
 use crate::runtime::host::{self, Transport};
 use crate::runtime::tls;
 use crate::{BearerToken, TokenSource};
+
+/// The size of a delivery's parts.
+const PART_BYTES: usize = CLIENT_FRAME_BYTES_MAX / 2;
 
 /// The configuration of a node whose data directory is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,8 +49,40 @@ pub async fn provision(
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<Option<EmptyNodeInfo>, Error> {
+    let mut body = Vec::new();
+    assignment.iter().for_each(|it| it.put(&mut body));
+    call(endpoint, provision::KIND, &[&body], timeout, credentials).await
+}
+
+/// Like [`provision`], but sends a restored state, and returns when the node has stored it. `snapshots` are
+/// those that `delivery` announces.
+///
+/// # Errors
+///
+/// Fails if the node rejects the state, cannot store it, or does not finish within `timeout`.
+pub async fn deliver(
+    endpoint: &str,
+    delivery: Delivery<'_>,
+    snapshots: &[Vec<u8>],
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<Option<EmptyNodeInfo>, Error> {
+    let mut first = Vec::new();
+    delivery.put(&mut first);
+    let mut bodies = vec![&first[..]];
+    bodies.extend(snapshots.iter().flat_map(|snapshot| snapshot.chunks(PART_BYTES)));
+    call(endpoint, provision::DELIVERY_KIND, &bodies, timeout, credentials).await
+}
+
+async fn call(
+    endpoint: &str,
+    frame_kind: u16,
+    bodies: &[&[u8]],
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<Option<EmptyNodeInfo>, Error> {
     let operation = format!("contacting {endpoint}");
-    let result = tokio::time::timeout(timeout, request(endpoint, assignment, credentials)).await;
+    let result = tokio::time::timeout(timeout, request(endpoint, frame_kind, bodies, credentials)).await;
     let (status, detail) = match result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
         Ok(Ok(node)) => return Ok(node),
         Ok(Err(rejection)) => rejection,
@@ -62,7 +97,8 @@ pub async fn provision(
 
 async fn request(
     endpoint: &str,
-    assignment: Option<Assignment<'_>>,
+    frame_kind: u16,
+    bodies: &[&[u8]],
     credentials: &Credentials,
 ) -> io::Result<Result<Option<EmptyNodeInfo>, (Status, String)>> {
     let host = host::current_host().ok_or_else(|| io::Error::other("there is no Tokio runtime"))?;
@@ -85,9 +121,14 @@ async fn request(
     if reply.status != Status::NoData {
         return Ok(Err((reply.status, reply.detail.to_owned())));
     }
-    let body =
-        exchange(&mut stream, provision::KIND, |out| assignment.iter().for_each(|it| it.put(out))).await?;
-    Ok(match ProvisionReply::decode(&body).map_err(invalid)? {
+    let mut reply = Vec::new();
+    for body in bodies {
+        reply = exchange(&mut stream, frame_kind, |out| out.extend_from_slice(body)).await?;
+        if !matches!(ProvisionReply::decode(&reply), Ok(ProvisionReply::Accepted(_))) {
+            break;
+        }
+    }
+    Ok(match ProvisionReply::decode(&reply).map_err(invalid)? {
         ProvisionReply::Rejected(status, detail) => Err((status, detail.to_owned())),
         ProvisionReply::Accepted(node) => Ok(Some(EmptyNodeInfo {
             nonce: node.nonce,

@@ -9,8 +9,10 @@ use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::admin::{EmptyNodeInfo, members_of, provision, status_of};
 use lockstep_core::provision::{InitStep, MemberState, init_step};
-use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::cluster::{Cluster, query_cells};
+use lockstep_inspect::health::{LOST_GROUP_ADVICE, has_lost_majority};
 use lockstep_inspect::status;
+use lockstep_inspect::text::format_cells;
 use lockstep_wire::provision::Assignment;
 use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId, ReplicaRole, Rows, Status};
 use tokio::task::JoinSet;
@@ -32,7 +34,8 @@ pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// cannot be listed, or if another cluster has dialed a member. To notice that, each member first listens for
 /// 5 s.
 ///
-/// Exit codes: 0 initialized, or already initialized; 69 timed out; 70 refused; 77 not an admin.
+/// Exit codes: 0 initialized, or already initialized; 69 timed out; 70 refused, or empty members leave a
+/// cell without a majority; 77 not an admin.
 #[derive(Args, Debug)]
 pub struct InitArgs {
     /// Create a cluster even if the `[backup]` prefix has backups or cannot be listed. It ignores earlier
@@ -84,7 +87,8 @@ pub(crate) async fn run(
             (InitStep::Restoring, ..) => {
                 let restored = states.iter().position(|state| *state == MemberState::Restored);
                 return Ok(refuse(&format!(
-                    "{} was restored from a backup; run the same `lockstep restore` on every other member",
+                    "{} was restored from a backup; if `lockstep restore` is no longer running, \
+                     run it again on the same host",
                     addresses[restored.expect("a member is restored")]
                 )));
             }
@@ -98,6 +102,14 @@ pub(crate) async fn run(
                 return Ok(0);
             }
             (InitStep::Done(id), ..) => {
+                let lost = lost_cells(&cluster, addresses.clone()).await;
+                if !lost.is_empty() {
+                    return Ok(refuse(&format!(
+                        "cluster {id} exists, but members with empty data directories leave {} without a \
+                         majority; check their mounts. {LOST_GROUP_ADVICE}",
+                        format_cells(&lost)
+                    )));
+                }
                 print(&format!("cluster {id} is already initialized; nothing to do"));
                 for address in empty().map(|index| &addresses[index]) {
                     print_stderr(&format!("{address} has no data; its log says how to proceed"));
@@ -170,6 +182,18 @@ pub(crate) async fn run(
         }
         tokio::time::sleep(status::RETRY_INTERVAL).await;
     }
+}
+
+/// Returns the cells that are known to lack a majority because members are empty.
+async fn lost_cells(cluster: &Cluster, endpoints: Vec<String>) -> Vec<CellId> {
+    let mut cluster = cluster.with_timeout(ATTEMPT_TIMEOUT);
+    cluster.endpoints = endpoints;
+    let cells = cluster.discover(None).await.unwrap_or_default();
+    let check = |cell| {
+        let cluster = cluster.clone();
+        async move { has_lost_majority(&status::query(&cluster, cell).await).then_some(cell) }
+    };
+    query_cells(&cells, check).await.into_iter().flatten().collect()
 }
 
 fn refuse(reason: &str) -> u8 {

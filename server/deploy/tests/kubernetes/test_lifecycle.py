@@ -65,10 +65,10 @@ def restore(release):
     release.helm(groups=groups("a"))
     await_running(*pods_of("a"))
     assert "has backups" in lockstep("lockstep-a-0", "init --timeout 2m", 70)
-    advice = release.follow("kubectl exec lockstep-a-0 -- lockstep restore", None)
-    print(advice)
-    epoch = re.search(r"--epoch (\d+)", advice)[1]
-    release.follow("for pod in", EPOCH=epoch, GRACE="0s", BACKUP=re.search(r"/backups/\S+\.backup", advice)[0])
+    command = release.block("kubectl exec -it lockstep-a-0 -- lockstep restore").strip()
+    plan = run(f"{command} < /dev/null", 2)
+    epoch = re.search(r"--epoch (\d+)", plan)[1]
+    print(run(f"{command} --epoch {epoch} --grace 0s < /dev/null"))
     release.verify("the scheduled backup is restored")
     lockstep("lockstep-a-0", "snapshot verify /backups/lockstep-c-0.backup")
     wait("backups resume", lambda: f"epoch-{epoch}" in lockstep("lockstep-a-0", "snapshot list /backups/"))

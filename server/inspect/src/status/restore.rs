@@ -83,8 +83,7 @@ pub(crate) fn describe_initial_states(members: &StatusReplies) -> Option<String>
     let groups: Vec<String> = groups.iter().map(format_nodes).collect();
     Some(format!(
         "the initial state of {} differs from that of {}, so `lockstep restore` had another backup, --epoch \
-         or --grace there. Decide which command was right. Then stop each node that got another, empty its \
-         data directory, and run the right command on it",
+         or --grace there. Follow \"Abandon a restore\" in docs/ops/restore.md",
         groups[0],
         groups[1..].join(", and from that of ")
     ))

@@ -156,6 +156,12 @@ impl BackupFile {
         BackupFile::scan(tempfile::tempfile().map_err(spool_error)?, Some(reader))
     }
 
+    /// Opens the backup that `write` saves to an unnamed temporary file.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn temporary(write: impl FnOnce(File) -> io::Result<File>) -> Result<BackupFile, BackupError> {
+        BackupFile::scan(tempfile::tempfile().and_then(write).map_err(spool_error)?, None)
+    }
+
     fn scan(file: File, mut stream: Option<&mut dyn Read>) -> Result<BackupFile, BackupError> {
         let mut length = file.metadata()?.len();
         let index = Index::scan(|offset, bytes| {

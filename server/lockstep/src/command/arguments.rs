@@ -66,7 +66,7 @@ fn help_template(root: &clap::Command) -> String {
 /// Parses a command line. A request for help or the version is returned as an error.
 pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
     let mut root = definition();
-    let matches = root.try_get_matches_from_mut(words).map_err(abbreviate_input).map_err(explain_unlock)?;
+    let matches = root.try_get_matches_from_mut(words).map_err(abbreviate_input).map_err(explain_synonym)?;
     check_paths(&root, &matches)?;
     let mut leaf_name = "";
     let mut leaf = &matches;
@@ -112,17 +112,22 @@ fn abbreviate_input(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Replaces the suggestion for `lockstep unlock`, which would otherwise be `lock`.
-fn explain_unlock(mut error: clap::Error) -> clap::Error {
-    if matches!(error.get(ContextKind::InvalidSubcommand), Some(ContextValue::String(name)) if name == "unlock")
-    {
-        let tips = [
+/// Suggests commands by their meaning. Clap compares spellings, so it would suggest `lock` for `unlock`.
+fn explain_synonym(mut error: clap::Error) -> clap::Error {
+    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return error };
+    let tips = match name.as_str() {
+        "unlock" => [
             "to ask another holder to release its lock, see `lockstep revoke --help`",
             "to release your own lease, see `lockstep lease release --help`",
-        ];
-        error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips.map(Into::into).into()));
-    }
+        ],
+        "backup" | "backups" => [
+            "to save, list or verify backups, see `lockstep snapshot --help`",
+            "to restore one, see `lockstep restore --help`",
+        ],
+        _ => return error,
+    };
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips.map(Into::into).into()));
     error
 }
 
@@ -207,6 +212,12 @@ mod tests {
         assert_eq!(parsed("--timeout 1s status --timeout 2s"), parsed("status --timeout 2s"));
         assert_eq!(parsed("--endpoints a:1 dev"), Err(2));
         assert_eq!(parsed("--endpoints a:1"), Err(2));
+    }
+
+    #[test]
+    fn backup_points_to_the_snapshot_command() {
+        let error = parse(&["lockstep".into(), "backup".into()]).unwrap_err();
+        assert!(error.to_string().contains("`lockstep snapshot --help`"), "{error}");
     }
 
     #[test]

@@ -10,9 +10,10 @@ use lockstep_cli::print;
 use lockstep_io::Backend;
 use lockstep_io::storage::DataDirectory;
 use lockstep_node::format::is_empty;
+use lockstep_node::restore::discard_interrupted;
 use lockstep_node::{
     IoMode, LockedDirectory, MemoryDemand, Node, NodeError, NodeSize, Ports, assign_cpus, check_host,
-    check_owner, resolve_listen_address,
+    check_owner, marker, resolve_listen_address,
 };
 use lockstep_proxy::Memory;
 use lockstep_tls::ServerTls;
@@ -83,8 +84,11 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         let path = settings.node.data.clone();
         DataDirectory::create(&path).map_err(|error| NodeError::Data { path, reason: error.to_string() })?;
     }
+    if !arguments.check {
+        discard_interrupted(&settings.node.data)?;
+    }
     // Lock the directory first, so that starting a node twice is not reported as a port conflict.
-    let directory = if is_empty(&settings.node.data)? {
+    let directory = if marker::is_marked(&settings.node.data) || is_empty(&settings.node.data)? {
         // A waiting node does not lock its empty directory.
         if arguments.check && is_in_use(resolve_listen_address(&settings.client)?)? {
             return check_running(arguments, &settings, settings.local.placement(&settings.node.data));

@@ -29,6 +29,8 @@ use crate::command::failure::Failure;
 
 pub(super) use self::loading::{load, open_backup};
 #[cfg(target_os = "linux")]
+pub(super) use self::save::offline::{ReadOptions, StoppedNode};
+#[cfg(target_os = "linux")]
 use super::wal::{OpenDirectory, open};
 
 /// Save or list backups, or inspect or verify snapshots.

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use clap::Args;
-use lockstep_node::format::{DEFAULT_CELLS, Sizing};
+use lockstep_node::format::{DEFAULT_CELLS, FormatOptions, Sizing};
 use lockstep_node::{NodeAddress, ShardCount, ShardCpus};
 use lockstep_wire::limit::MEMBERS_MAX;
-use lockstep_wire::{NodeId, Placement};
+use lockstep_wire::{CellSet, ClusterId, NodeId, Placement};
 use serde::{Deserialize, Serialize};
 
 use super::{InvalidKey, NAME, invalid, split_address};
@@ -46,6 +46,13 @@ impl LocalNode {
     /// The placement that formatting `data` would choose now.
     pub(crate) fn placement(&self, data: &Path) -> Placement {
         Placement::new(self.cells, ShardCount::choose(data, self.cells, &self.sizing).count)
+    }
+
+    /// How to format this initial member for a restore. The backup determines the cell count.
+    pub(crate) fn restore_options(&self, cluster: ClusterId, cells: u16) -> FormatOptions {
+        let sizing =
+            Sizing { shards: self.sizing.shards.map(|shards| shards.min(cells)), ..self.sizing.clone() };
+        FormatOptions { cluster, node: self.own.node, cells, hosted: CellSet::all(cells), sizing }
     }
 }
 

@@ -1,4 +1,4 @@
-//! A node whose data directory is empty waits until an administrator assigns its ids.
+//! A node whose data directory is empty waits until an administrator assigns its ids, or restores it.
 //!
 //! It formats only then, so a node that lost its volume has no identity to vote with, and a cluster that lost
 //! all volumes stays down. A node that was added later keeps its id and first contacts in [`JOIN_FILE`],
@@ -29,10 +29,9 @@ use self::backups::BackupCheck;
 use crate::config::{LocalNode, NodeTable, ServeConfig, check_nodes};
 use crate::http::serve_empty;
 
-/// The detail of an empty node's Hello replies, and its advice until it has queried the other nodes.
-const WAITING: &str = "the node has no data and is waiting for `lockstep init` or to be added to a \
-    cluster; if most members have lost their data, follow \"Recover from quorum loss\" in \
-    docs/ops/restore.md instead";
+/// The detail of an empty node's Hello replies, and its advice until it has queried the other nodes. Peers and
+/// clients repeat it for each address and cell, so it leaves the advice to `lockstep health`.
+const WAITING: &str = "the node has no data and is waiting for `lockstep init`, a restore, or to be added";
 /// Time between checks for a finished restore.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -92,10 +91,8 @@ pub(crate) fn open(settings: &mut ServeConfig) -> Result<LockedDirectory, NodeEr
     }
     let directory = LockedDirectory::open(&config.data, config.node)?;
     if marker::is_marked(&config.data) {
-        return Err(unusable(
-            &config.data,
-            "a restore was interrupted; run the same `lockstep restore` again".to_owned(),
-        ));
+        let reason = "a restore was interrupted; start the node again".to_owned();
+        return Err(NodeError::Data { path: config.data.clone(), reason });
     }
     Ok(directory)
 }
@@ -124,7 +121,8 @@ pub(crate) async fn wait(
         backups: BackupCheck::new(settings.backup.clone()),
         peers: watch::Sender::new(Peers::default()),
         started_at: Instant::now(),
-        order: Some(order_sender).into(),
+        data: settings.node.data.clone(),
+        order: Arc::new(Some(order_sender).into()),
     });
     let (advice_sender, advice) = watch::channel(WAITING.to_owned());
     let probes = async {
@@ -134,12 +132,16 @@ pub(crate) async fn wait(
     let backups = node.backups.latest.subscribe();
     let format = async {
         let order = tokio::select! {
-            order = order => order.expect("the listeners keep the sender"),
+            Ok(order) = order => order,
             error = advice::publish(settings, backups, node.peers.subscribe(), advice_sender) => {
                 return Err(error);
             }
             never = node.backups.refresh() => match never {},
-            () = restored(&settings.node.data) => return Ok(()),
+            () = restored(&settings.node.data) => {
+                // Waits for a delivery's last reply. Open connections must not find the node empty later.
+                node.order.lock().await.take();
+                return Ok(());
+            }
         };
         let data = settings.node.data.clone();
         let local = local.clone();
@@ -155,8 +157,9 @@ pub(crate) async fn wait(
 
 /// Resolves once the directory is completely restored.
 async fn restored(data: &Path) {
-    // The marker precedes the superblock, so it must be checked second.
-    while !data.join(FileName::Superblock.to_string()).exists() || marker::is_marked(data) {
+    let superblock = data.join(FileName::Superblock.to_string());
+    // The marker is created before the superblock, and a failed restore removes it after the superblock.
+    while !superblock.exists() || marker::is_marked(data) || !superblock.exists() {
         tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
     }
     tracing::info!("the data directory was restored");

@@ -295,21 +295,15 @@ fn scheduled_backups_restore_a_secured_cluster() {
         "{logs}"
     );
     cluster.wipe();
-    let mut backup = "s3://bank/prod".to_owned();
-    for spec in &cluster.nodes {
-        let line = format!(
-            "restore --config {} --segment-mib 1 --grace 0s --epoch 1 {backup}",
-            spec.config.display()
-        );
-        let output = admin.expect(&line, 0, "the backup's policy returns");
-        let next = output.lines().find(|line| line.starts_with("  lockstep restore")).expect(&output);
-        backup = next.split_whitespace().last().unwrap().to_owned();
-        assert!(backup >= newest, "{output}");
-    }
     let old_series = format!("prod/{}/epoch-0", cluster.id);
     let old_backups = admin.list(&old_series);
     edit_configs(&cluster, &|_, text| text.replace("'1s'", "'1h'").replace("keep = 2", "keep = 1"));
     (0..3).for_each(|index| start(&mut cluster, index));
+    let line =
+        format!("restore --config {} --grace 0s --epoch 1 s3://bank/prod", cluster.nodes[0].config.display());
+    let output = admin.expect(&line, 0, "has the sources' policy");
+    let backup = output.lines().find_map(|line| line.split_once(": used for cell")).expect(&output).0;
+    assert!(*backup.trim() >= *newest, "{output}");
     admin.await_output("health", "healthy:");
     assert!(token() > old_token);
     admin.expect("policy show", 0, "version 1");

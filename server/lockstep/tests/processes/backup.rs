@@ -10,12 +10,12 @@ use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Status};
 use serde_json::Value;
 
-use crate::cli::{Cli, await_stderr, expect_exit, finish, number};
+use crate::cli::{Cli, expect_exit, finish, number};
 use crate::cluster::Cluster;
 use crate::corruption::{contents, flip_bit};
 use crate::load::Load;
 use crate::log::recycle_wal;
-use crate::nodes::{connect, kill_all, reformat, start_cluster};
+use crate::nodes::{configure, connect, kill_all, reformat, start_cluster};
 use crate::process::{SINGLE_CELL, Signal, layout};
 use crate::session::RawSession;
 use crate::worker::Worker;
@@ -23,10 +23,10 @@ use crate::{WAIT_TIMEOUT, wait_until};
 
 const CELL: CellId = CellId(0);
 
-/// Restores the node with the index `at`, and returns the command's JSON output.
+/// Restores the cluster from the host of the node with the index `at`, and returns the command's JSON output.
 #[track_caller]
 fn restore(cli: &Cli, at: usize, arguments: &str) -> Value {
-    cli.json(&format!("restore --grace 1m --segment-mib 1 --config node-{}.toml {arguments}", at + 1))
+    cli.json(&format!("restore --grace 1m --config node-{}.toml {arguments}", at + 1))
 }
 
 /// Asserts that the worker's cell was restored: its session has expired, the grace period blocks grants, and
@@ -121,18 +121,18 @@ fn backup_under_load_restores_above_every_token() {
     load.finish();
 
     cluster.wipe();
-    for at in 0..3 {
-        let report = restore(&cli, at, &format!("backup --above-token {}", old.token_max));
-        let cell = &report["cells"][0];
-        assert_eq!((&report["epoch"], &cell["previous_epoch"]), (&1.into(), &0.into()));
-        assert_eq!((&cell["index"], &cell["discarded_sessions"]), (&again["index"], &again["sessions"]));
-        assert_eq!(number(&cell["first_token"]), (1 << 48) + number(&again["index"]) + 1);
-        assert_eq!(report["already_restored"], false);
-        // Restoring is idempotent.
-        let before = contents(&cluster.nodes[at].data);
-        assert_eq!(restore(&cli, at, "backup --epoch 1")["already_restored"], true);
-        assert!(contents(&cluster.nodes[at].data) == before);
-    }
+    (1..3).for_each(|at| cluster.start_node(at));
+    let report = restore(&cli, 0, &format!("backup --above-token {}", old.token_max));
+    let cell = &report["cells"][0];
+    assert_eq!((&report["epoch"], &cell["previous_epoch"]), (&1.into(), &0.into()));
+    assert_eq!((&cell["index"], &cell["discarded_sessions"]), (&again["index"], &again["sessions"]));
+    assert_eq!(number(&cell["first_token"]), (1 << 48) + number(&again["index"]) + 1);
+    assert_eq!(report["already_restored"], false);
+    // Restoring is idempotent.
+    let before = contents(&cluster.nodes[0].data);
+    assert_eq!(restore(&cli, 0, "backup --epoch 1")["already_restored"], true);
+    assert!(contents(&cluster.nodes[0].data) == before);
+    kill_all(&mut cluster);
     // The restored state survives a restart.
     for _ in 0..2 {
         cluster.start_all();
@@ -165,14 +165,16 @@ fn restore_from_surviving_node_stays_above_acknowledged_tokens() {
     assert_eq!(saved["holds"], old.holds.len());
     cli.fails(&format!("{save} --cell 5 --force backup"), 70, "no data for cell 5");
     let in_place = format!("restore --grace 1m --config node-{id}.toml --epoch 1 backup");
-    cli.fails(&in_place, 70, "already contains cluster data");
+    cli.fails(&format!("{in_place} --timeout 0s"), 69, "must be running with an empty data directory");
     assert!(contents(&data) == before, "the directory was changed");
 
-    cluster.wipe();
-    for at in 0..3 {
-        restore(&cli, at, &format!("backup --above-token {}", old.token_max));
+    for lost in (0..3).filter(|at| *at != survivor) {
+        std::fs::remove_dir_all(&cluster.nodes[lost].data).unwrap();
+        cluster.start_node(lost);
     }
-    cluster.start_all();
+    let report = restore(&cli, survivor, &format!("--above-token {}", old.token_max));
+    assert_eq!(report["cells"][0]["index"], saved["index"]);
+    cluster.start_node(survivor);
     assert_restored(&cluster, &old);
 }
 
@@ -193,9 +195,10 @@ fn each_cell_is_restored_from_its_newest_backup() {
     cluster.kill(0);
     cli.ok("snapshot save --data data-1 --cell 2 late");
 
+    configure(&cluster, 0, "cluster.shards = 1");
     for files in ["early late", "late early"] {
         cluster.wipe();
-        let report = restore(&cli, 0, &format!("{files} --epoch 1 --shards 1"));
+        let report = restore(&cli, 0, &format!("{files} --epoch 1"));
         for (cell, old) in old.iter().enumerate() {
             assert_eq!(report["cells"][cell]["discarded_holds"], old.holds.len(), "cell {cell}: {report}");
         }
@@ -209,7 +212,8 @@ fn each_cell_is_restored_from_its_newest_backup() {
     ] {
         cli.fails(&format!("restore --grace 1m --config node-1.toml --epoch 1 {arguments}"), 70, reason);
     }
-    let report = restore(&cli, 0, "late other --empty-cells 0,3 --epoch 1 --shards 3");
+    configure(&cluster, 0, "cluster.shards = 3");
+    let report = restore(&cli, 0, "late other --empty-cells 0,3 --epoch 1");
     let is_known: Vec<bool> = (0..4).map(|cell| report["cells"][cell]["backup"] == true).collect();
     assert_eq!(is_known, [false, true, true, false], "{report}");
     cluster.start_all();
@@ -217,23 +221,11 @@ fn each_cell_is_restored_from_its_newest_backup() {
 
     cluster.kill(0);
     reformat(&cluster, 0, layout(2, 2));
-    let mismatch = "with 2 cells on 2 shards, which does not match";
-    cli.fails("restore --grace 1m --config node-1.toml --epoch 1 early", 70, mismatch);
-}
-
-#[test]
-fn no_cell_bootstraps_if_the_members_restored_one_cell_differently() {
-    let mut cluster = start_cluster(2, layout(2, 1));
-    let cli = Cli::of(&cluster);
-    cli.ok("snapshot save all");
-    Worker::start(&cluster, CellId(1), 3);
-    cli.ok("snapshot save --cell 1 later");
-    cluster.wipe();
-    restore(&cli, 0, "all --epoch 1 --shards 1");
-    restore(&cli, 1, "all later --epoch 1 --shards 1");
     cluster.start_all();
-    await_stderr(cluster.process(0), "cell 0 is not bootstrapped: node 2 has a different initial state");
-    assert_eq!(cluster.leader_among(&[0, 1], CELL), None);
+    cli.ok("snapshot save reformatted");
+    cluster.kill(0);
+    let mismatch = "with 2 cells; use backups of a single cluster";
+    cli.fails("restore --grace 1m --config node-1.toml --epoch 1 early", 70, mismatch);
 }
 
 #[test]
@@ -289,15 +281,15 @@ fn invalid_restore_is_rejected_without_changes() {
     };
     assert_rejected("--epoch 1 backup", 70, "serves cell 0 in epoch 0");
     let in_place = "restore --grace safe --config node-1.toml --epoch 1 --ignore-running-nodes backup";
-    cli.fails(in_place, 70, "in use by another process");
+    cli.fails(in_place, 70, "is running with data of epoch 0");
     let missing = "nowhere/x: parent directory does not exist; nothing was saved";
     assert!(!cli.fails("snapshot save nowhere/x", 70, missing).contains("partial"));
 
     cluster.wipe();
     cli.expect("snapshot save --timeout 500ms other", 69, "");
     assert!(!cli.path("other").exists());
-    cli.fails("restore --config node-1.toml --epoch 1 backup", 2, "no lock is granted for 1day 1m");
-    cli.fails("restore --config node-1.toml backup", 2, " lockstep restore --config node-1.toml --epoch ");
+    cli.fails("restore --config node-1.toml --epoch 1 backup", 2, "no lock is granted for 24h 1m");
+    cli.fails("restore --config node-1.toml backup", 2, "and your choice of --grace");
     cli.fails("restore --grace safe --config nowhere --epoch 1 backup", 78, "No such file");
     for (arguments, code, text) in [
         ("backup", 2, "nothing was changed: restore needs an epoch"),

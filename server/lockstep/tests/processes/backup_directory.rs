@@ -115,13 +115,14 @@ fn missing_or_empty_location_is_not_trusted_for_the_epoch() {
     cli.ok("snapshot save backups");
     fleet.wipe(1);
     cli.write("config", &format!("backup.url = '{}'\n{}", cli.path("mount").display(), cli.read("config")));
-    assert!(!cli.fails(&restore_line(&fleet, &url), 2, "If no earlier restore used").contains("trusts"));
+    assert!(!cli.fails(&restore_line(&fleet, &url), 2, "if no earlier restore used").contains("trusts"));
     cli.fails(&restore_line(&fleet, "--epoch 1 file"), 0, "cannot record epoch 1");
     assert!(!cli.path("mount").exists());
 
     fleet.wipe(1);
     std::fs::create_dir(cli.path("mount")).unwrap();
     cli.ok(&restore_line(&fleet, "--epoch 29000 file"));
+    fleet.wipe(1);
     assert!(!cli.fails(&restore_line(&fleet, "file"), 2, "--epoch 29001 ").contains("trusts"));
 }
 
@@ -220,7 +221,7 @@ fn unreadable_files_are_not_called_corrupt() {
     let index = LogIndex(number(&cli.json("snapshot save backup")["snapshots"][0]["index"]));
     // A restored cell has no log that could replace its snapshot.
     cluster.wipe();
-    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s backup");
+    cli.ok("restore --config node-1.toml --epoch 1 --grace 0s backup");
     let snapshot = cli.path(&format!("data-1/{}", FileName::Snapshot { cell: CellId(0), index }));
     let readers = ["wal verify data-1", "snapshot verify data-1", "snapshot save --data data-1 copy"];
     let servers = ["serve --config node-1.toml", "serve --check --config node-1.toml"];
@@ -345,7 +346,7 @@ fn drill_on_a_decommissioned_machine_leaves_production_running() {
     let production = fleet.cli(2);
     production.eventually("snapshot save backup", 0, "saved");
     drill.fails(&restore_line(&fleet, "--epoch 1 backup"), 70, "pass --drill");
-    drill.prints(&restore_line(&fleet, "--epoch 1 --drill backup"), "--drill backup");
+    drill.prints(&restore_line(&fleet, "--epoch 1 --drill backup"), "restored with epoch 1");
     fleet.start_nodes(&[1]);
     drill.eventually("health", 0, "restore drill");
     assert_eq!(fence(&drill) >> 48, 1);

@@ -171,9 +171,7 @@ fn damaged_last_batch_is_dropped_from_a_backup_only_on_request() {
 
     // The backup does not know the lease, but the grace period outlasts it.
     cluster.wipe();
-    cli.ok(
-        "restore --config node-1.toml --segment-mib 1 --epoch 1 --grace safe --ignore-running-nodes backup",
-    );
+    cli.ok("restore --config node-1.toml --epoch 1 --grace safe --ignore-running-nodes backup");
     cluster.start_node(0);
     cli.eventually(&acquire("second.key"), 75, "");
 }

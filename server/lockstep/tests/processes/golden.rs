@@ -144,7 +144,7 @@ fn directory_and_backup_of_the_first_release_still_work() {
 
     cluster.wipe();
     // Another test may be listening at the address in the backup.
-    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 7 --grace 0s --ignore-running-nodes \
+    cli.ok("restore --config node-1.toml --epoch 7 --grace 0s --ignore-running-nodes \
         golden.backup");
     start(&mut cluster);
     assert_eq!(acquire(&shop) >> 48, 7);

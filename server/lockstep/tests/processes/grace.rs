@@ -8,7 +8,7 @@ use crate::nodes::configure;
 use crate::policy::user;
 use crate::process::layout;
 
-const RESTORE: &str = "restore --config node-1.toml --segment-mib 1";
+const RESTORE: &str = "restore --config node-1.toml";
 
 fn move_to_other_cell(namespace: &str) -> String {
     format!("namespace move {namespace} --to-cell {}", 1 - lockstep_wire::cell_of(namespace, 2).0)
@@ -29,7 +29,7 @@ fn observed_periods_follow_a_moved_namespace_through_two_restores() {
 
     let advice = cli.fails(&format!("{RESTORE} first"), 2, "s old (20");
     for text in
-        ["for 1day 1m.", "for 31m in billing, and 2m elsewhere.", "/ls/billing/export  held by cron-7  "]
+        ["for 24h 1m.", "for 31m in billing, and 2m elsewhere.", "/ls/billing/export  held by cron-7  "]
     {
         assert!(advice.contains(text), "{advice:?}");
     }
@@ -37,7 +37,7 @@ fn observed_periods_follow_a_moved_namespace_through_two_restores() {
     assert!((500_000..600_000).contains(&lease["left_ms"].as_u64().unwrap()), "{lease}");
     cli.fails(&format!("{RESTORE} --epoch 1 --grace observed --empty-cells 1 partial"), 70, "of every cell");
     cli.fails(&format!("{RESTORE} --grace 2m first"), 2, "shorter than 1 lease");
-    cli.prints(&format!("{RESTORE} --epoch 1 --grace observed first"), "held by cron-7");
+    cli.expect(&format!("{RESTORE} --epoch 1 --grace observed first"), 0, "held by cron-7");
     cluster.start_all();
 
     cli.fails("end-grace --namespace /ls/shop --force", 2, "one segment");
@@ -75,7 +75,7 @@ fn min_holds_of_finished_and_running_jobs_are_listed() {
     }
     let delays = &cli.run(&format!("{RESTORE} backup --json")).json()["backup"]["delays"];
     assert_eq!(delays[2]["name"], "/ls/jobs/running");
-    cli.prints(&format!("{RESTORE} --epoch 1 --grace observed backup"), "/ls/jobs/finished");
+    cli.expect(&format!("{RESTORE} --epoch 1 --grace observed backup"), 0, "/ls/jobs/finished");
     cli.fails("end-grace --namespace jobs", 2, "min-hold");
 }
 
@@ -99,11 +99,11 @@ fn safe_periods_follow_the_policy_and_status_hides_unreadable_namespaces() {
     cluster.wipe();
     let reason = "is lengthened by an older policy, or the lack of one, in older.";
     let advice = cli.fails(&format!("{RESTORE} backup older"), 2, reason);
-    assert!(advice.contains("no lock is granted for 1day 1m.") && advice.contains("and 6m elsewhere"));
+    assert!(advice.contains("no lock is granted for 24h 1m.") && advice.contains("and 6m elsewhere"));
     assert!(!cli.fails(&format!("{RESTORE} backup"), 2, "6m elsewhere").contains("lengthened"));
     cli.prints(
         &format!("{RESTORE} --epoch 1 --grace safe backup"),
-        "for 1day 1m in billing, and 6m elsewhere",
+        "after 24h 1m in billing, and 6m elsewhere",
     );
     cluster.start_node(0);
     root.eventually("status", 0, "left in billing");

@@ -11,7 +11,7 @@ use lockstep_wire::{ClusterId, Rows};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::cli::{Cli, Output, await_stdout, expect_exit};
+use crate::cli::{Cli, Output, await_stderr, await_stdout, expect_exit};
 use crate::cluster::free_port;
 use crate::process::Process;
 use crate::support::http::http_get;
@@ -110,6 +110,7 @@ impl Pods {
     /// Waits until a node's readiness probe contains `text`.
     #[track_caller]
     fn await_advice(&self, at: usize, text: &str) {
+        await_stderr(self.processes[at].as_ref().unwrap(), "the data directory is empty");
         wait_until(text, WAIT_TIMEOUT, || http_get(self.address(at, 2), "/readyz").1.find(text));
     }
 }
@@ -144,11 +145,20 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     pods.cli(2).ok("lock /ls/a/job -- true");
     pods.cli(0).expect("init", 0, &format!("cluster {first} is already initialized"));
 
+    for log in pods.processes.iter().flatten().map(Process::stderr) {
+        assert!(!log.contains("quorum loss"), "{log}");
+    }
+
     // One surviving volume is enough to prevent a second cluster.
     (0..2).for_each(|at| pods.lose_volume(at));
     (0..2).for_each(|at| pods.start(at));
-    pods.cli(0).expect("init", 0, &format!("cluster {first} is already initialized"));
     pods.await_advice(0, "no leader now. If a majority has lost its data, follow \"Recover from quorum loss");
+    pods.await_advice(1, "no leader now");
+    for at in [0, 2] {
+        pods.cli(at).expect("init", 70, "leave cells 0 and 1 without a majority");
+    }
+    let top = pods.cli(2).run("top --timeout 3s");
+    assert_eq!(format!("{top:?}").matches("Recover from quorum loss").count(), 1, "{top:?}");
     pods.cli(2).expect("health --timeout 3s", 2, "node 1 has an empty data directory");
     pods.lose_volume(2);
     pods.start(2);
@@ -178,7 +188,7 @@ fn proxy_is_ready_before_init_only_on_request_and_if_it_reaches_a_node() {
 }
 
 #[test]
-fn interrupted_restore_must_be_repeated() {
+fn interrupted_restore_is_discarded_but_no_other_data() {
     let mut pods = Pods::new(1, "");
     let offline = pods.offline();
     let name = pods.name(0);
@@ -193,42 +203,42 @@ fn interrupted_restore_must_be_repeated() {
     offline.expect(&restore, 2, "");
     offline.ok(&format!("{restore} --epoch 1"));
     offline.write(&format!("{name}/restoring"), "");
-    offline.fails(&format!("serve --config config --name {name}"), 78, "a restore was interrupted");
+    pods.start(0);
+    pods.logged_command(0, "init");
+    assert!(pods.is_empty(0));
 
-    offline.ok(&format!("{restore} --epoch 1"));
-    for _ in 0..2 {
-        pods.start(0);
-        assert_eq!(pods.epoch(), 1);
-    }
+    offline.ok(&format!("{restore} --epoch 2"));
+    assert_eq!(pods.epoch(), 2);
+    pods.processes[0] = None;
+    offline.write(&format!("{name}/restoring"), "");
+    offline.fails(&format!("serve --config config --name {name}"), 70, "data that no restore wrote");
+    std::fs::remove_file(pods.path(&format!("{name}/restoring"))).unwrap();
+    pods.start(0);
+    assert_eq!(pods.epoch(), 2);
 }
 
 #[test]
 fn init_refuses_to_finish_a_restore() {
     let mut pods = Pods::new(2, "");
+    let offline = pods.offline();
     (0..2).for_each(|at| pods.start(at));
     let cluster = cluster_id(&pods.cli(0).expect("init", 0, "initialized cluster"));
     pods.cli(0).ok("snapshot save backup");
     (0..2).for_each(|at| pods.lose_volume(at));
-    (0..2).for_each(|at| pods.start(at));
-    let restore = |name: &str, code, text: &str| {
-        pods.offline().expect(
-            &format!("restore --config config --name {name} --epoch 4 --grace 0s backup"),
-            code,
-            text,
-        );
-    };
-    restore("stranger", 70, "not in `cluster.members`");
-    pods.logged_command(0, "init");
-    restore(&pods.name(0), 0, &format!("node 1 of cluster {cluster} restored"));
-    pods.await_advice(1, "run the same `lockstep restore`");
-    pods.cli(0).expect("health --timeout 3s", 2, "run the same `lockstep restore`");
+    pods.start(0);
+    let restore = |name: &str| format!("restore --config config --name {name} --epoch 4 --grace 0s backup");
+    offline.fails(&restore("stranger"), 70, "not in `cluster.members`");
+    offline.prints(&restore(&pods.name(1)), &format!("cluster {cluster} restored"));
+    pods.lose_volume(1);
+    pods.start(1);
+    pods.await_advice(1, "run it again on the same host");
+    pods.cli(0).expect("health --timeout 3s", 2, "run it again on the same host");
     for command in ["init", "init --ignore-backups"] {
         pods.cli(1).expect(command, 70, "was restored from a backup");
     }
     assert!(pods.is_empty(1));
 
-    // The waiting nodes need no restart.
-    restore(&pods.name(1), 0, "node 2 of");
+    offline.ok(&restore(&pods.name(1)));
     assert_eq!(pods.epoch(), 4);
 }
 

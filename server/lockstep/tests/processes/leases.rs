@@ -217,7 +217,7 @@ fn restore_ends_leases_and_the_grace_period_can_be_ended() {
         cli.at(&other.endpoints()).expect(line, 2, "it belongs to cluster");
     }
     cluster.wipe();
-    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 9 --grace safe backup");
+    cli.ok("restore --config node-1.toml --epoch 9 --grace safe backup");
     cluster.start_all();
     cli.expect("lease renew --key-file key", 76, "");
     cli.expect("end-grace", 2, "--force");

@@ -36,6 +36,7 @@ mod policy;
 mod priority;
 mod proxy;
 mod restart;
+mod restore;
 mod rollback;
 mod secrets;
 mod setup;

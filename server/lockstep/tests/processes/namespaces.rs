@@ -145,9 +145,7 @@ async fn restore_gives_every_cell_the_newest_route() {
     // The cell that gave the namespace away has no backup.
     cli.ok("snapshot save backup --cell 1");
     cluster.wipe();
-    cli.ok(
-        "restore --config node-1.toml --shards 2 --segment-mib 1 --epoch 1 --grace 0s --empty-cells 0 backup",
-    );
+    cli.ok("restore --config node-1.toml --epoch 1 --grace 0s --empty-cells 0 backup");
     cluster.start_all();
     let client = connect(&cluster).await;
     assert!(within(client.lock(JOB).acquire()).await.unwrap().token().unwrap() > before);

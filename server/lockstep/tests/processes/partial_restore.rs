@@ -11,17 +11,35 @@ fn stopped_fleet() -> Fleet {
     fleet
 }
 
-fn restore(fleet: &mut Fleet, node: u8, grace: &str) {
-    fleet.wipe(node);
-    let name = fleet.name(node);
-    fleet.offline().ok(&format!("restore --config config --name {name} --epoch 1 --grace {grace} backup"));
+fn restore_line(fleet: &Fleet, node: u8, arguments: &str) -> String {
+    format!("restore --config config --name {} --epoch 1 {arguments} backup", fleet.name(node))
+}
+
+/// Restores a stopped fleet, and then gives all nodes but `restored` their previous directories back.
+fn restore(fleet: &mut Fleet, restored: &[u8], arguments: &str) {
+    let cli = fleet.offline();
+    let kept = |node: u8| cli.path(&format!("kept-{node}"));
+    for node in 1..=3 {
+        std::fs::rename(fleet.data(node), kept(node)).unwrap();
+    }
+    fleet.start_nodes(&[2, 3]);
+    cli.ok(&restore_line(fleet, 1, arguments));
+    for node in 1..=3 {
+        if restored.contains(&node) {
+            fleet.kill(node);
+            std::fs::remove_dir_all(kept(node)).unwrap();
+        } else {
+            fleet.wipe(node);
+            std::fs::rename(kept(node), fleet.data(node)).unwrap();
+        }
+    }
 }
 
 #[test]
 fn old_node_among_restored_ones_is_named_and_can_be_restored_too() {
     let mut fleet = stopped_fleet();
-    restore(&mut fleet, 2, "0s");
-    restore(&mut fleet, 3, "0s");
+    fleet.offline().ok(&format!("snapshot save survivor --data {}", fleet.name(1)));
+    restore(&mut fleet, &[2, 3], "--grace 0s survivor");
     fleet.start_nodes(&[1, 2, 3]);
     let sides = "ran on nodes 2 and 3, but the data of epoch 0 is still in use on node 1. \
         If the restore was intended, stop node 1,";
@@ -36,7 +54,8 @@ fn old_node_among_restored_ones_is_named_and_can_be_restored_too() {
         let log = await_stderr(fleet.process(node), &sides);
         assert!(!log.contains("may not vote. Stop it"), "{log}");
     }
-    restore(&mut fleet, 1, "0s");
+    fleet.kill(1);
+    fleet.offline().ok(&restore_line(&fleet, 1, "--grace 0s"));
     fleet.start_nodes(&[1]);
     fleet.cli(1).eventually("health", 0, "healthy");
 }
@@ -44,7 +63,7 @@ fn old_node_among_restored_ones_is_named_and_can_be_restored_too() {
 #[test]
 fn restored_node_among_old_ones_is_named_and_can_be_replaced() {
     let mut fleet = stopped_fleet();
-    restore(&mut fleet, 3, "0s");
+    restore(&mut fleet, &[3], "--grace 0s");
     fleet.start_nodes(&[1, 2, 3]);
     let cli = fleet.cli(1);
     cli.eventually("health", 1, "ran on node 3, but the data of epoch 0 is still in use on nodes 1 and 2");
@@ -66,7 +85,7 @@ fn restore_is_recognized_although_it_resets_the_ids_of_replaced_nodes() {
     }
     cli.ok("snapshot save backup");
     (1..=3).for_each(|node| fleet.kill(node));
-    restore(&mut fleet, 3, "0s");
+    restore(&mut fleet, &[3], "--grace 0s");
     fleet.start_nodes(&[1, 2, 3]);
     cli.eventually("health", 1, &format!("The restored data is at {}, and the old", fleet.client(3)));
     let sides = "node 3 was restored with epoch 1, but node 4 still has the data of epoch 0";
@@ -76,13 +95,28 @@ fn restore_is_recognized_although_it_resets_the_ids_of_replaced_nodes() {
 #[test]
 fn node_with_another_grace_period_is_named() {
     let mut fleet = stopped_fleet();
-    for (node, grace) in [(1, "0s"), (2, "1m"), (3, "0s")] {
-        restore(&mut fleet, node, grace);
-    }
+    restore(&mut fleet, &[1, 3], "--grace 0s");
+    restore(&mut fleet, &[2], "--grace 1m");
     fleet.start_nodes(&[1, 2, 3]);
     let text = "cells 0 and 1: the initial state of node 2 differs from that of nodes 1 and 3";
     assert!(!fleet.cli(1).eventually("health", 2, text).contains("must be online"));
-    restore(&mut fleet, 2, "0s");
+    fleet.wipe(2);
+    fleet.offline().ok(&restore_line(&fleet, 2, "--grace 0s"));
     fleet.start_nodes(&[2]);
     fleet.cli(1).eventually("health", 0, "healthy");
+}
+
+#[test]
+fn no_cell_bootstraps_if_the_members_restored_one_cell_differently() {
+    let mut fleet = Fleet::start(3, 2);
+    let cli = fleet.cli(1);
+    cli.ok("snapshot save backup");
+    cli.ok(&format!("lock /ls/{}/job -- true", fleet.namespace(1)));
+    cli.ok("snapshot save --cell 1 later");
+    (1..=3).for_each(|node| fleet.kill(node));
+    restore(&mut fleet, &[1, 3], "--grace 0s");
+    restore(&mut fleet, &[2], "--grace 0s later");
+    fleet.start_nodes(&[1, 2, 3]);
+    await_stderr(fleet.process(1), "cell 0 is not bootstrapped: node 2 has a different initial state");
+    cli.eventually("health", 2, "2 of 2 cells; initial states differ");
 }

@@ -26,10 +26,11 @@ fn backup_is_saved_to_and_restored_from_pipes() {
     check("true | lockstep snapshot verify -", 65, "not a backup");
     check("head -c 4100 backup | lockstep snapshot verify -", 65, "backup is incomplete");
     check("cat backup /dev/zero | lockstep snapshot verify -", 65, "after the end of the backup");
-    let config = "data = 'new'\nname = 'a'\ncluster.members = ['a']";
+    let config =
+        "data = 'new'\nname = '127.0.0.254'\ncluster = { members = ['127.0.0.254'], segment_mib = 1 }";
     cli.write("config", config);
     check(
-        "cat backup | lockstep restore --config config --segment-mib 1 --epoch 9 --grace 0s \
+        "cat backup | lockstep restore --config config --epoch 9 --grace 0s \
          --ignore-running-nodes -",
         0,
         "epoch 9",

@@ -112,8 +112,8 @@ fn partial_apply_is_reported_and_restored_as_the_newest_policy() {
     root.prints("health", "healthy");
 
     cluster.wipe();
-    let restore = "restore --config node-1.toml --segment-mib 1 --epoch 1 --grace safe backup";
-    root.expect(restore, 0, "the backup's policy returns");
+    let restore = "restore --config node-1.toml --epoch 1 --grace safe backup";
+    root.expect(restore, 0, "has the sources' policy");
     cluster.start_node(0);
     user(&cluster, "root").expect("policy show --cell 0", 0, "policy version 2");
     user(&cluster, "shop").expect("whoami", 77, "the token is not in the policy");

@@ -129,9 +129,8 @@ fn restore_covers_the_leases_and_the_policy_of_both_histories() {
     cli.ok("snapshot save --data data-1 saved/rolled-back");
     std::fs::remove_dir_all(&cluster.nodes[0].data).unwrap();
 
-    let restore = "restore --config node-1.toml --epoch 1 --grace safe";
-    cli.fails(&format!("{restore} saved/"), 2, "saved/intact seems older");
-    cli.expect(&format!("{restore} saved/intact saved/rolled-back"), 0, "(safe: 2h 1m)");
+    cli.fails("restore --config node-1.toml saved/intact saved/rolled-back", 2, "is granted for 2h 1m");
+    cli.prints("restore --config node-1.toml --epoch 1 --grace safe saved/", "again after 2h 1m");
     cluster.start_all();
     cli.eventually("policy show", 0, "2h");
 }

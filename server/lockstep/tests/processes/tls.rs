@@ -33,7 +33,7 @@ fn commands_and_joining_work_over_tls() {
     let peer = free_port();
     cluster.cert("certs", "node node-3 --host 127.0.0.1");
     let shared = cli.read("node-1.toml").replace("node-1.", "node-3.").replace("data-1", "data-3");
-    cli.write("3.toml", &format!("cluster.cells = 2\ncluster.segment_mib = 1\n{shared}"));
+    cli.write("3.toml", &format!("cluster.cells = 2\n{shared}"));
     let serve = |file| cli.spawn(&format!("serve --config {file} --name n3 --client {client} --peer {peer}"));
 
     let add = format!("members add {client}");

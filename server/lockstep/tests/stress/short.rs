@@ -2,6 +2,7 @@
 
 mod flood;
 mod groups;
+mod restore;
 mod rollback;
 mod space;
 // Other builds lack the test level.

@@ -64,7 +64,8 @@ impl Location<'_> {
     #[track_caller]
     fn assert_suggests(&self, backups: &str, grace: &str) -> String {
         let line = self.restore_line(&format!("--drill {}", self.url));
-        let output = self.cli().fails(&line, 2, &format!("--drill {backups}\n"));
+        let output = self.cli().fails(&format!("{line} --json"), 2, "nothing was changed");
+        assert_eq!(output.json()["backups"], serde_json::json!(Vec::from_iter(backups.split(' '))));
         assert!(output.contains(&format!("safe, no lock is granted for {grace}.")), "{output:?}");
         output.stderr
     }
@@ -74,15 +75,15 @@ impl Location<'_> {
         let ahead = format!("{}/{FUTURE}", first.rsplit_once('/').unwrap().0);
         self.set_max_lease("2m");
         self.cli().ok(&format!("snapshot save {ahead}"));
-        assert!(self.assert_suggests(&first, "1day 1m").contains(&format!("{ahead}: it has newer state")));
+        assert!(self.assert_suggests(&first, "24h 1m").contains(&format!("{ahead}: it has newer state")));
         (self.put)(&format!("{ahead}.verified"), "");
         self.assert_suggests(&ahead, "3m");
 
         self.set_max_lease("1h");
         let latest = self.save("");
         assert!(!self.assert_suggests(&latest, "1h 1m").contains("skipped"));
-        let stale = self.restore_line(&format!("--drill --epoch 1 --grace safe {ahead}"));
-        assert!(self.cli().fails(&stale, 2, "--grace 1h1m").contains(&format!("{latest} is newer")));
+        let stale = self.restore_line(&format!("--drill {ahead}"));
+        assert!(self.cli().fails(&stale, 2, "granted for 1h 1m").contains(&format!("{latest} is newer")));
         assert_eq!(self.list(), [first, ahead, latest.clone()]);
         let truncated = self.save("");
         (self.put)(&truncated, "LSBACKUP");
@@ -91,7 +92,7 @@ impl Location<'_> {
 
         let damaged = self.save("");
         (self.put)(&damaged, "LSBACKUP");
-        self.cli().fails(&self.restore_line(&format!("--drill {}", self.url)), 2, "--grace 1day1m");
+        self.cli().fails(&self.restore_line(&format!("--drill {}", self.url)), 2, "granted for 24h 1m");
         self.save(" --keep 2");
     }
 
@@ -143,11 +144,11 @@ pub(crate) fn check_epoch_claims(mut fleet: Fleet, url: &str) {
     cli.ok(&format!("{restore} --epoch 9 --drill"));
     for epoch in [1, 2] {
         fleet.wipe(1);
-        let advice = cli.fails(&restore, 2, &format!("--epoch {epoch} --grace"));
+        let advice = cli.fails(&restore, 2, &format!("--epoch {epoch} and"));
         assert!(advice.contains(&format!("trusts {url}")) && !advice.contains("skipped"), "{advice:?}");
         assert_eq!(advice.contains("has claimed epoch"), epoch == 2, "{advice:?}");
         let command = format!("{restore} --epoch {epoch}");
-        assert!(!cli.expect(&command, 0, "restored to").contains("has claimed"));
+        assert!(!cli.expect(&command, 0, "restored with").contains(&format!("has claimed epoch {epoch}")));
         cli.prints(&command, "already restored");
         fleet.start_nodes(&[1]);
         let fence = cli.eventually("lock /ls/demo/job -- sh -c echo $LOCKSTEP_FENCE", 0, "").stdout;
@@ -158,13 +159,13 @@ pub(crate) fn check_epoch_claims(mut fleet: Fleet, url: &str) {
     // The operator repeats commands from the shell's history.
     fleet.wipe(1);
     assert!(cli.fails(&format!("{restore} --epoch 1"), 70, "epoch-2.claimed").contains("--epoch 3 "));
+    assert!(cli.fails(&format!("{restore} --epoch 2"), 70, "may have run").contains("--epoch 3 "));
     assert!(!fleet.data(1).exists());
-    let repeated = cli.fails(&format!("{restore} --epoch 2"), 0, "If a cluster has already run in epoch 2");
-    assert!(repeated.contains("--epoch 3"), "{repeated:?}");
+    cli.ok(&format!("{restore} --epoch 3"));
 
     // A refused restore claims nothing.
-    cli.fails(&format!("{restore} --epoch 5"), 70, "already restored from a different backup");
-    cli.fails(&restore, 2, "--epoch 3 --grace");
+    cli.fails(&format!("{restore} --epoch 5"), 70, "holds a restore with epoch 3");
+    cli.fails(&restore, 2, "Epoch: 3, which resumes");
 
     // The claim of an abandoned restore stops no backup, and outlasts retention.
     std::fs::rename(fleet.data(1), cli.path("kept")).unwrap();
@@ -172,10 +173,10 @@ pub(crate) fn check_epoch_claims(mut fleet: Fleet, url: &str) {
     fleet.wipe(1);
     std::fs::rename(cli.path("kept"), fleet.data(1)).unwrap();
     fleet.start_nodes(&[1]);
-    cli.eventually(&format!("snapshot save {url} --keep 1"), 0, "/epoch-2/");
+    cli.eventually(&format!("snapshot save {url} --keep 1"), 0, "/epoch-3/");
     cli.prints(&format!("snapshot save {url} --keep 1"), "deleted");
     fleet.wipe(1);
-    cli.fails(&restore, 2, "--epoch 6 --grace");
+    cli.fails(&restore, 2, "--epoch 6 and");
 }
 
 /// Rolls back an unstarted node with two cells, whose hourly backups go to the empty location `url`. Returns

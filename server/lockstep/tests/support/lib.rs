@@ -5,6 +5,8 @@
 pub(crate) mod backups;
 pub(crate) mod cli;
 pub(crate) mod dev;
+#[allow(dead_code, reason = "each test target uses a part")]
+pub(crate) mod disaster;
 pub(crate) mod filler;
 #[allow(dead_code, reason = "each test target uses a part")]
 pub(crate) mod groups;

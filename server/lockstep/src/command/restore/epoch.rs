@@ -1,14 +1,13 @@
-//! Chooses, checks and claims the epoch of a restore.
+//! Chooses and checks the epoch of a restore.
 
-use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use lockstep_cli::print_stderr;
+use lockstep_core::provision::restore::{Member, is_epoch_free, unfinished_epoch};
 use lockstep_wire::{Epoch, FencingToken, LogIndex};
 
-use super::source::{EpochRecord, Sources, UsedEpoch};
-use super::{RestoreArgs, fail};
+use super::fail;
+use super::source::EpochRecord;
 use crate::command::failure::Failure;
 
 /// The highest epoch that an operator or the date may choose. Later restores use the rest one by one, with
@@ -33,6 +32,10 @@ pub(super) struct EpochArgs {
 }
 
 impl EpochArgs {
+    pub(super) fn is_given(&self) -> bool {
+        self.epoch.is_some() || self.above_token.is_some()
+    }
+
     pub(super) fn epoch(&self) -> Option<Epoch> {
         let above = || FencingToken(self.above_token?).epoch().0.checked_add(1);
         self.epoch.or_else(above).filter(|epoch| *epoch < Epoch::LIMIT).map(Epoch)
@@ -57,24 +60,17 @@ pub(super) fn epoch_option(epoch: u16) -> String {
     }
 }
 
-/// Returns the requested epoch if it is above every used epoch, and not below a claim.
+/// Returns the requested epoch, or else that of an unfinished restore, or else a new one.
 pub(super) fn choose_epoch(
-    args: &RestoreArgs,
+    args: &EpochArgs,
     epochs: &EpochRecord,
-    backups: &[PathBuf],
-    advice: &str,
+    members: &[Member],
 ) -> Result<Epoch, Failure> {
-    let EpochRecord { used, claimed, .. } = epochs;
-    let suggested = next_epoch(epochs);
-    if args.epoch_args.epoch.is_none() && args.epoch_args.above_token.is_none() {
-        let message = format!(
-            "nothing was changed: restore needs an epoch greater than any the cluster has used.\n{advice}\
-             Put your choice in the command below.\n\n{}",
-            epoch_advice(epochs, suggested, &args.command_line(Epoch(suggested), backups)),
-        );
-        return Err(Failure::usage(message));
+    if !args.is_given() {
+        let resumed = unfinished_epoch(members).filter(|epoch| check_epoch(*epoch, epochs, members).is_ok());
+        return Ok(resumed.unwrap_or_else(|| Epoch(next_epoch(epochs))));
     }
-    match args.epoch_args.epoch() {
+    match args.epoch() {
         None => fail(
             "--above-token is out of range: no higher epoch exists; check where the token came from"
                 .to_owned(),
@@ -87,22 +83,22 @@ pub(super) fn choose_epoch(
                  which leaves too few for later restores; check where the token came from"
             ))
         }
-        Some(epoch) if epoch <= used.epoch => fail(format!(
-            "nothing was changed: epoch {epoch} is not above epoch {} of {}, so tokens could repeat; use {} \
-             or higher on every node",
-            used.epoch,
-            used.evidence,
-            epoch_option(suggested)
-        )),
-        Some(epoch) if epoch < claimed.epoch => fail(format!(
-            "nothing was changed: a restore has claimed epoch {} ({}), \
-             so epoch {epoch} could lower the fences; use {} or higher on every node",
-            claimed.epoch,
-            claimed.evidence,
-            epoch_option(suggested)
-        )),
-        Some(epoch) => Ok(epoch),
+        Some(epoch) => check_epoch(epoch, epochs, members).map(|()| epoch),
     }
+}
+
+/// Checks that no cluster can have run in `epoch` or a higher one.
+pub(super) fn check_epoch(epoch: Epoch, epochs: &EpochRecord, members: &[Member]) -> Result<(), Failure> {
+    let EpochRecord { used, claimed, .. } = epochs;
+    let reason = if epoch <= used.epoch {
+        format!("epoch {epoch} is not above epoch {} of {}", used.epoch, used.evidence)
+    } else if !is_epoch_free(members, epoch, claimed.epoch) {
+        format!("a restore has claimed epoch {} ({}), and may have run", claimed.epoch, claimed.evidence)
+    } else {
+        return Ok(());
+    };
+    let option = epoch_option(next_epoch(epochs));
+    fail(format!("nothing was changed: {reason}, so tokens could repeat; use {option} or higher"))
 }
 
 /// Suggests an epoch above all on record. Without a trusted location, the date stands in for the record.
@@ -114,49 +110,28 @@ fn next_epoch(epochs: &EpochRecord) -> u16 {
     }
 }
 
-/// Explains the suggested `command`. It offers none with a claimed epoch, whose cluster may have run.
-fn epoch_advice(epochs: &EpochRecord, suggested: u16, command: &str) -> String {
-    let mut advice = String::new();
-    let UsedEpoch { epoch, evidence } = &epochs.claimed;
-    if *epoch > epochs.used.epoch {
-        advice += &format!(
-            "A restore has claimed epoch {epoch} ({evidence}).\n\
-             If you are continuing it, and its cluster has never run, \
-             use the command that it printed on the first node.\n\
-             The command below starts a new restore, which needs an empty data directory on every node.\n"
+/// Explains the plan's epoch.
+pub(super) fn describe_epoch(epoch: Epoch, epochs: &EpochRecord, members: &[Member]) -> String {
+    if unfinished_epoch(members) == Some(epoch) {
+        return format!(
+            "Epoch: {epoch}, which resumes an unfinished restore. Choose its grace period again.\n"
         );
     }
-    if let Some(location) = &epochs.trusted {
-        advice += &format!("This suggestion trusts {location} to have recorded every earlier restore.\n");
+    let mut text =
+        format!("Epoch: {epoch}. It is safe if no earlier restore used this epoch or a higher one.\n");
+    let claimed = &epochs.claimed;
+    if claimed.epoch > epochs.used.epoch {
+        text += &format!(
+            "  A restore has claimed epoch {} ({}). Make sure that it is not running on other machines.\n",
+            claimed.epoch, claimed.evidence
+        );
     }
-    format!(
-        "{advice}If no earlier restore used epoch {suggested} or higher, \
-         run this on every node:\n  {command}\n\
-         Otherwise choose an epoch above the highest one used. Record it, and use it on all nodes."
-    )
-}
-
-/// Records the epoch before any node can run in it. The next node of a restore looks the same as a command
-/// that is repeated after another disaster, so an existing claim only causes a warning.
-pub(super) fn claim_epoch(
-    args: &RestoreArgs,
-    sources: &Sources,
-    epochs: &EpochRecord,
-    epoch: Epoch,
-) -> Result<(), Failure> {
-    if args.drill {
-        return Ok(());
+    text + &match &epochs.trusted {
+        Some(location) => format!("  This plan trusts {location} to have recorded every earlier restore.\n"),
+        None => {
+            "  No backup location confirms that, so check your own record, and add this epoch.\n".to_owned()
+        }
     }
-    if epoch == epochs.claimed.epoch {
-        print_stderr(&format!(
-            "warning: a restore has claimed epoch {epoch} ({}). That is expected while you continue it.\n\
-             If a cluster has already run in epoch {epoch}, tokens could repeat: stop the nodes, \
-             move their data elsewhere, and restore them all with {}",
-            epochs.claimed.evidence,
-            epoch_option(next_epoch(epochs))
-        ));
-    }
-    sources.claim(epoch)
 }
 
 /// Suggests a date-based epoch above `newest`, so that a restore on a later day gets a higher one.

@@ -11,7 +11,7 @@ use lockstep_cli::print_stderr;
 use lockstep_client::internal::{format_label, format_left};
 use lockstep_core::table::{Durations, Table};
 use lockstep_inspect::text::pluralize;
-use lockstep_inspect::timestamp::rfc3339;
+use lockstep_inspect::timestamp::{format_duration, rfc3339};
 use lockstep_wire::limit::GRACE_EXCEPTIONS_MAX;
 use lockstep_wire::policy::namespace_of;
 use lockstep_wire::{RequestId, SessionId};
@@ -51,8 +51,15 @@ impl fmt::Display for Grace {
     }
 }
 
+/// Formats an exact duration, such as `24h 1m`.
 fn format_ms(ms: u32) -> String {
-    humantime::format_duration(Duration::from_millis(ms.into())).to_string()
+    const HOUR_MS: u32 = 3_600_000;
+    let rest = humantime::format_duration(Duration::from_millis((ms % HOUR_MS).into()));
+    match ms / HOUR_MS {
+        0 => rest.to_string(),
+        hours if ms.is_multiple_of(HOUR_MS) => format!("{hours}h"),
+        hours => format!("{hours}h {rest}"),
+    }
 }
 
 /// The grace periods that cover a set of snapshots.
@@ -105,7 +112,9 @@ impl Choices {
         format!(
             "{text}With --grace safe, no lock is granted for {}.\n  It is enough if no `max_lease` was \
              raised after the backup.\n\
-             With --grace observed, {observed}.\n",
+             With --grace observed, {observed}.\n\
+             With a duration, such as 10m, every namespace waits that long.\n\
+             If a wait is not enough, a lock can have two holders, and a scheduled job can run twice.\n",
             describe_periods(&self.get(Grace::Safe))
         )
     }
@@ -183,9 +192,8 @@ fn age_ms(table: &Table) -> u32 {
 }
 
 pub(super) fn describe_age(saved_ms: u64) -> String {
-    let Some(age) = age(saved_ms) else { return "The backup's age is unknown.\n".to_owned() };
-    let age = humantime::format_duration(Duration::from_secs(age.as_secs()));
-    format!("The backup is {age} old ({}).\n", rfc3339(saved_ms))
+    let Some(age) = age(saved_ms) else { return "age unknown".to_owned() };
+    format!("{} old ({})", format_duration(age), rfc3339(saved_ms))
 }
 
 struct SavedLease {
@@ -283,14 +291,14 @@ pub(super) fn warn_if_too_short(ms: u32, leases: &SavedLeases, delays: &SavedDel
     if let count @ 1.. = leases.count_longer_than(ms) {
         print_stderr(&format!(
             "warning: --grace {grace} is shorter than {} in the backup, so a lock can have two holders. \
-             Do not start the nodes unless those holders have stopped, or their resources check fences",
+             It is safe only if those holders have stopped, or their resources check fences",
             pluralize(count, "lease")
         ));
     }
     if let count @ 1.. = delays.count_longer_than(ms) {
         print_stderr(&format!(
             "warning: --grace {grace} is shorter than {} in the backup, so a job can run twice, even if it \
-             checks fences. Do not start the nodes unless those jobs have stopped and may run again",
+             checks fences. It is safe only if those jobs have stopped and may run again",
             pluralize(count, "delay")
         ));
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lockstep_cli::print_stderr;
 use lockstep_inspect::text::pluralize;
+use lockstep_inspect::timestamp::format_duration;
 use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, SnapshotId};
 use tokio::runtime::Runtime;
 
@@ -45,8 +46,7 @@ pub(super) struct UsedEpoch {
 pub(super) struct EpochRecord {
     /// The highest epoch in which the cluster has run. A new one must be above it.
     pub(super) used: UsedEpoch,
-    /// The highest epoch that a restore has chosen. A new one may equal it, because every node runs that
-    /// restore.
+    /// The highest epoch that a restore has chosen. Only a rerun of that restore may use it.
     pub(super) claimed: UsedEpoch,
     /// A location with this cluster's backups, which should therefore know every restore.
     pub(super) trusted: Option<ObjectUrl>,
@@ -89,10 +89,12 @@ struct Stored {
 }
 
 impl Sources {
-    /// Opens files, URLs and prefixes. `configured` is the node's `[backup]` prefix.
+    /// Opens files, URLs and prefixes. `configured` is the node's `[backup]` prefix, and
+    /// `survivor` is the state of the local data directory.
     pub(super) fn open(
         paths: &[PathBuf],
         configured: Option<&ObjectUrl>,
+        survivor: Option<Source>,
         runtime: &Runtime,
     ) -> Result<Sources, Failure> {
         let mut prefixes = Vec::from_iter(configured.cloned());
@@ -112,6 +114,13 @@ impl Sources {
         for (path, url) in files {
             prefixes.extend(url.as_ref().and_then(prefix_of).filter(|prefix| !prefixes.contains(prefix)));
             backups.push(Source { file: open_backup(&path)?, path });
+        }
+        backups.extend(survivor);
+        if backups.is_empty() {
+            return Err(Failure::usage(
+                "nothing was changed: there is nothing to restore from. Name a backup. If this host's node has \
+                 survived with its data, stop the node, and run this command again",
+            ));
         }
         check_compatible(&backups)?;
         let mut epochs = EpochRecord::default();
@@ -140,23 +149,29 @@ impl Sources {
         Ok(Sources { backups, epochs, prefixes, siblings, stored })
     }
 
+    /// Returns the epochs with the current claims. Another restore may have begun since the first listing.
+    pub(super) async fn current_epochs(&self) -> EpochRecord {
+        let mut epochs = self.epochs.clone();
+        for prefix in &self.prefixes {
+            let listing = add_claims(&mut epochs, prefix, Some(self.header().cluster));
+            // `claim` warns about a store that fails.
+            let _ = with_timeout(prefix, listing).await;
+        }
+        epochs
+    }
+
     /// Claims `epoch` in every prefix, or warns.
-    pub(super) fn claim(&self, epoch: Epoch) -> Result<(), Failure> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.or_else(|error| fail(format!("cannot start the async runtime: {error}")))?;
+    pub(super) async fn claim(&self, epoch: Epoch) {
         for prefix in &self.prefixes {
             let create =
                 async { claim::create(&*open_store(prefix)?, prefix, self.header().cluster, epoch).await };
-            if let Err(cause) = runtime.block_on(with_timeout(prefix, create)) {
+            if let Err(cause) = with_timeout(prefix, create).await {
                 print_stderr(&format!(
                     "warning: cannot record epoch {epoch}: {cause}. Record it yourself: \
                      a later restore needs a higher epoch, but may not suggest one"
                 ));
             }
         }
-        // A write to a mount that hangs may still be running.
-        runtime.shutdown_background();
-        Ok(())
     }
 
     /// Returns the backups that are not being restored, although they may have the newest state of a cell.
@@ -236,10 +251,7 @@ async fn scan_prefix(
         // The node's clients may remember the fences of any cluster that has used its prefix.
         let scope = (!is_configured).then_some(cluster);
         epochs.add_used(highest_epoch(&*store, prefix, scope).await?, prefix.to_string());
-        for claim in claim::list(&*store, prefix, scope).await? {
-            let age = humantime::format_duration(claim.age);
-            epochs.add_claimed(claim.epoch, format!("{age} ago, in {}", claim.url));
-        }
+        add_claims(epochs, prefix, scope).await?;
         epochs.add_used(highest_epoch_outside_series(&*store, prefix, cluster).await?, prefix.to_string());
         let last = last_by_name(&*store, prefix, cluster).await?;
         find(&*store, prefix).await.map(|found| {
@@ -251,6 +263,17 @@ async fn scan_prefix(
         })
     };
     with_timeout(prefix, listing).await
+}
+
+async fn add_claims(
+    epochs: &mut EpochRecord,
+    prefix: &ObjectUrl,
+    scope: Option<ClusterId>,
+) -> Result<(), StoreError> {
+    for claim in claim::list(&*open_store(prefix)?, prefix, scope).await? {
+        epochs.add_claimed(claim.epoch, format!("{} ago, in {}", format_duration(claim.age), claim.url));
+    }
+    Ok(())
 }
 
 async fn with_timeout(

@@ -8,31 +8,32 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use lockstep_client::admin::{members_of, provision, status_of};
-use lockstep_client::{Credentials, Error};
+use lockstep_client::Error;
+use lockstep_client::admin::{StatusInfo, members_of, provision, status_of};
+use lockstep_core::provision::restore::{CellStateId, StateId};
+use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status::{error_cause, listed_members};
 use lockstep_wire::limit::{CELLS_MAX, MEMBERS_MAX};
-use lockstep_wire::{CellId, CellSet, ClusterId, Epoch};
+use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, SnapshotId, Status};
 
 use super::source::EpochRecord;
-use crate::backup::format::BackupHeader;
 use crate::command::failure::Failure;
 
 /// Timeout for each request to a node.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_NODES_MAX: usize = 64;
 /// Twice the largest cluster, which leaves room for former members.
 const ADDRESSES_MAX: usize = 2 * CELLS_MAX * MEMBERS_MAX;
 
 /// What runs at an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Finding {
+pub(super) enum Finding {
     /// Nothing answered.
     Unreachable,
     /// A node that cannot grant locks of this cluster: it is empty, only redirects, or is in another cluster.
     Idle,
     /// A node whose cells are not bootstrapped, such as one that was just restored.
-    Waiting(Epoch),
+    Waiting(StateId),
     /// A node with replicas of bootstrapped cells.
     Serving { cells: CellSet, epoch: Epoch },
     /// A process that did not report its cells, for this reason. It may be serving.
@@ -47,8 +48,7 @@ impl Survivors {
     /// Queries `addresses`, and all that their nodes list.
     pub(super) async fn find(
         mut addresses: BTreeSet<String>,
-        header: &BackupHeader,
-        credentials: &Credentials,
+        cluster: &Cluster,
     ) -> Result<Survivors, Failure> {
         let mut queue = Vec::from_iter(addresses.iter().cloned());
         let mut findings = BTreeMap::new();
@@ -59,7 +59,7 @@ impl Survivors {
             {
                 in_flight.push(async move {
                     let mut listed = Vec::new();
-                    let finding = examine(&address, header, credentials, &mut listed).await;
+                    let finding = examine(&address, cluster, &mut listed).await;
                     (address, finding.unwrap_or_else(|error| Finding::Unknown(error_cause(&error))), listed)
                 });
             }
@@ -88,13 +88,24 @@ impl Survivors {
         lines.reduce(|text, line| format!("{text}\n{line}"))
     }
 
+    /// Returns whether every node that may be granting locks is in this epoch.
+    pub(super) fn are_all_in(&self, expected: Epoch) -> bool {
+        self.0.values().all(|finding| match finding {
+            Finding::Serving { epoch, .. } => *epoch == expected,
+            Finding::Unknown(_) => false,
+            Finding::Unreachable | Finding::Idle | Finding::Waiting(_) => true,
+        })
+    }
+
     /// Adds the epochs of the running nodes. A waiting node may belong to this restore, so it counts as a
     /// claim.
     pub(super) fn add_epochs(&self, mut epochs: EpochRecord) -> EpochRecord {
         for (address, finding) in &self.0 {
             match *finding {
                 Finding::Serving { epoch, .. } => epochs.add_used(epoch, format!("the node at {address}")),
-                Finding::Waiting(epoch) => epochs.add_claimed(epoch, format!("on the node at {address}")),
+                Finding::Waiting(StateId { epoch, .. }) => {
+                    epochs.add_claimed(epoch, format!("on the node at {address}"))
+                }
                 Finding::Unreachable | Finding::Idle | Finding::Unknown(_) => {}
             }
         }
@@ -108,37 +119,40 @@ impl Survivors {
 }
 
 /// Asks a node about every cell, and adds the members that it names to `listed`.
-async fn examine(
+pub(super) async fn examine(
     address: &str,
-    header: &BackupHeader,
-    credentials: &Credentials,
+    cluster: &Cluster,
     listed: &mut Vec<String>,
 ) -> Result<Finding, Error> {
+    let credentials = &cluster.credentials;
     // Unlike the other requests, this one is not retried, so a stopped node causes no delay.
     match provision(address, None, TIMEOUT, credentials).await {
         Ok(None) => {}
-        Ok(Some(_)) => return Ok(Finding::Idle),
+        // A conflict means that an empty node is formatting its directory.
+        Ok(Some(_)) | Err(Error::Rejected { status: Status::Conflict, .. }) => return Ok(Finding::Idle),
         Err(Error::Unavailable { .. }) => return Ok(Finding::Unreachable),
         Err(error) => return Err(error),
     }
-    let cluster = match members_of(address, ClusterId::default(), CellId(0), TIMEOUT, credentials).await {
+    let id = match members_of(address, ClusterId::default(), CellId(0), TIMEOUT, credentials).await {
         Ok(members) => members.cluster,
         Err(Error::NotHosted { node, .. }) => node.cluster,
         Err(error) => return Err(error),
     };
-    if cluster != header.cluster {
+    if id != cluster.id {
         return Ok(Finding::Idle);
     }
     let mut cells = CellSet::default();
     let mut highest = None;
-    for cell in (0..header.cells()).map(CellId) {
-        let reply = status_of(address, cluster, cell, TIMEOUT, credentials).await;
+    let mut states = Vec::new();
+    for cell in (0..cluster.cells).map(CellId) {
+        let reply = status_of(address, id, cell, TIMEOUT, credentials).await;
         listed.extend(listed_members(&reply).into_iter().cloned());
-        let lineage = match reply {
-            Ok(status) => status.lineage,
+        let StatusInfo { lineage, applied, term, digest, .. } = match reply {
+            Ok(status) => status,
             Err(Error::NotHosted { .. }) => continue,
             Err(error) => return Err(error),
         };
+        states.push(CellStateId { snapshot: SnapshotId { index: applied, term }, digest });
         highest = highest.max(Some(lineage.epoch));
         if lineage.is_bootstrapped() {
             cells = cells.union(CellSet::of(cell));
@@ -146,7 +160,7 @@ async fn examine(
     }
     Ok(match highest {
         None => Finding::Idle,
-        Some(epoch) if cells.is_empty() => Finding::Waiting(epoch),
+        Some(epoch) if cells.is_empty() => Finding::Waiting(StateId { cluster: id, epoch, cells: states }),
         Some(epoch) => Finding::Serving { cells, epoch },
     })
 }
@@ -159,7 +173,10 @@ mod tests {
     fn waiting_node_only_claims_its_epoch() {
         let survivors = Survivors(BTreeMap::from([
             ("a:1".to_owned(), Finding::Serving { cells: CellSet::all(2), epoch: Epoch(3) }),
-            ("b:1".to_owned(), Finding::Waiting(Epoch(7))),
+            (
+                "b:1".to_owned(),
+                Finding::Waiting(StateId { epoch: Epoch(7), ..StateId::of(ClusterId::default(), &[]) }),
+            ),
         ]));
         let epochs = survivors.add_epochs(EpochRecord::default());
         assert_eq!(epochs.used.epoch, Epoch(3));

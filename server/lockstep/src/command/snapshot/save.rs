@@ -4,7 +4,7 @@
 //! and valid. The data directory is never modified.
 
 #[cfg(target_os = "linux")]
-mod offline;
+pub(super) mod offline;
 mod output;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

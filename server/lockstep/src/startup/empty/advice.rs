@@ -36,9 +36,11 @@ pub(super) async fn publish(
     let initial: Vec<String> = settings.node.nodes.iter().map(|node| node.client.clone()).collect();
     let mut logged_at = Instant::now();
     loop {
+        // A peer that first dials during the query would look like one of another cluster.
+        let seen_peers = peers.borrow().clone();
         let replies = query_others(&initial, own, &credentials).await;
         let seen_backups = backups.borrow_and_update().clone();
-        let text = investigate(own, &replies, &seen_backups, &peers, &credentials).await;
+        let text = investigate(own, &replies, &seen_backups, &seen_peers, &credentials).await;
         if advice.send_replace(text.clone()) != text || logged_at.elapsed() >= REPEAT_INTERVAL {
             tracing::warn!("{text}");
             logged_at = Instant::now();
@@ -62,7 +64,7 @@ async fn investigate(
     own: &NodeAddress,
     replies: &[Reply<'_>],
     backups: &Backups,
-    peers: &watch::Receiver<Peers>,
+    peers: &Peers,
     credentials: &Credentials,
 ) -> String {
     let mut cluster = ClusterId::default();
@@ -77,11 +79,11 @@ async fn investigate(
     if cluster.is_drill() {
         return format!(
             "the data directory is empty, and {} run a restore drill. If this node is part of the drill, \
-             run the same `lockstep restore` on it. Otherwise run `lockstep health` against the real cluster",
+             it waits for `lockstep restore --drill`. Otherwise run `lockstep health` against the real cluster",
             endpoints(replies)
         );
     }
-    if let Some(stranger) = peers.borrow().describe_stranger(cluster) {
+    if let Some(stranger) = peers.describe_stranger(cluster) {
         return format!("the data directory is empty, but {stranger}. {LOST_GROUP_ADVICE}");
     }
     let Some(group) = group else { return advise(own, replies, backups) };
@@ -169,7 +171,7 @@ fn advise(own: &NodeAddress, replies: &[Reply<'_>], backups: &Backups) -> String
         ),
         None if restored.is_some() => {
             "the data directory is empty, and another member was restored from a backup; \
-             run the same `lockstep restore` on this node"
+             if `lockstep restore` is no longer running, run it again on the same host"
                 .to_owned()
         }
         None if replies.iter().any(|(_, status)| status.is_err()) => format!(

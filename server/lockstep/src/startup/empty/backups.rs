@@ -58,7 +58,7 @@ async fn list(config: Option<&BackupConfig>) -> Backups {
     match config.has_backups().await {
         Ok(false) => Backups::Absent,
         Ok(true) => Backups::Possible(format!(
-            "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {0}` on every \
+            "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {0}` on one \
              member. If fencing tokens may fall and no earlier holder is running, \
              run `lockstep init --ignore-backups`",
             config.prefix()

@@ -49,8 +49,7 @@ impl Site {
 
     #[track_caller]
     fn restore(&self, settings: &str, arguments: &str, code: i32, text: &str) {
-        let line =
-            format!("restore --config {} --segment-mib 1 --grace 0s {arguments}", self.configure(settings));
+        let line = format!("restore --config {} --grace 0s {arguments}", self.configure(settings));
         self.operator.expect(&line, code, text);
     }
 
@@ -83,7 +82,7 @@ fn reformat_and_reused_epoch_leave_the_backups_alone() {
     format(&site.cluster.nodes[0].data, 1, Some(&site.cluster.id), SINGLE_CELL, SEGMENT_MIB);
     site.assert_cannot_save();
 
-    site.restore(SCHEDULE, "--epoch 5 s3://bank/prod/", 0, &format!("--epoch 5 --grace 0s {original}\n"));
+    site.restore(SCHEDULE, "--epoch 5 s3://bank/prod/", 0, &format!("{original}: used for cell 0"));
     site.start(SCHEDULE);
     site.operator.await_output("snapshot list s3://bank/prod/", "/epoch-5/");
     site.operator.expect(SAVE, 0, "/epoch-5/");

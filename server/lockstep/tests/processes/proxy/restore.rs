@@ -20,7 +20,7 @@ async fn running_client_and_proxy_follow_only_a_restore_to_a_higher_epoch() {
     for (epoch, is_followed) in [(2, true), (2, false), (1, false), (3, true)] {
         cluster.wipe();
         until(async || proxy.get("/readyz").await.0 == 503).await;
-        cli.ok(&format!("restore --config node-1.toml --segment-mib 1 --epoch {epoch} --grace 0s backup"));
+        cli.ok(&format!("restore --config node-1.toml --epoch {epoch} --grace 0s backup"));
         cluster.start_all();
         cluster.leader(CellId(0));
         let read = client.get(LOCK).await.map(drop);
@@ -46,7 +46,7 @@ async fn failed_try_carries_the_grace_period_of_its_namespace() {
     cli.ok("lease acquire /ls/long/job --ttl 30m --key-file key");
     cli.ok("snapshot save backup");
     cluster.wipe();
-    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 1 --grace observed backup");
+    cli.ok("restore --config node-1.toml --epoch 1 --grace observed backup");
     cluster.start_all();
     let mut process = cli.spawn("proxy --listen 127.0.0.1:0");
     let proxy = ApiClient::of(&mut process);

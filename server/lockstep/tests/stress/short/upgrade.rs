@@ -110,6 +110,7 @@ fn upgrade_rollback_and_raise_lose_no_lock() {
     CELLS.iter().for_each(|cell| cluster.assert_converged(*cell));
 
     cluster.wipe();
-    cli.expect("restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s after", 70, REFUSAL);
-    cli.ok("restore --config node-1.toml --segment-mib 1 --epoch 1 --grace 0s before");
+    (1..3).for_each(|index| cluster.start_node(index));
+    cli.expect("restore --config node-1.toml --epoch 1 --grace 0s after", 70, REFUSAL);
+    cli.ok("restore --config node-1.toml --epoch 1 --grace 0s before");
 }

@@ -3,11 +3,12 @@
 //! The backup has only the cells for which this node has state. `lockstep restore` combines the backups of
 //! several nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use lockstep_cli::{exit, print_stderr};
-use lockstep_core::table::{Limits, Table};
+use lockstep_core::provision::delivery::InitialState;
+use lockstep_core::table::Limits;
 use lockstep_core::{RecordHead, Restore};
 use lockstep_node::locations;
 use lockstep_wal::disk::{DiskError, ShardId};
@@ -15,11 +16,11 @@ use lockstep_wal::{
     RecordKind, RecoveryError, SnapshotFileError, Superblock, inspect, load_snapshot, salvage,
 };
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::{CellId, CellSet, Lineage, SnapshotId};
+use lockstep_wire::{CellId, CellSet, Lineage};
 
 use super::{Output, SaveArgs, SnapshotSummary, summarize, write_backup};
-use crate::backup::file::is_stream;
-use crate::backup::format::BackupHeader;
+use crate::backup::file::{BackupFile, is_stream};
+use crate::backup::format::{BackupEncoder, BackupError, BackupHeader};
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
 use crate::command::wal::{OpenDirectory, exit_code, open};
@@ -29,12 +30,76 @@ const DROPPED_BATCH_ADVICE: &str = "The damage may hide acknowledged writes, suc
     of policy, so restore with `--grace safe`, and then apply the policy again. If you had just raised \
     `max_lease`, choose a grace period that outlasts the new limit. See docs/ops/restore.md#a-damaged-last-batch";
 
-/// A cell's state at the end of its log.
-struct LastState {
-    cell: CellId,
-    id: SnapshotId,
-    lineage: Lineage,
-    table: Table,
+/// What to read from a data directory.
+#[derive(Clone, Copy, Default)]
+pub(in crate::command) struct ReadOptions {
+    only: Option<CellId>,
+    drops_damaged_last_batch: bool,
+}
+
+/// The contents of a stopped node's data directory.
+pub(in crate::command) struct StoppedNode {
+    pub(in crate::command) header: BackupHeader,
+    /// Each cell's state at the end of its log, in ascending order of the cells.
+    pub(in crate::command) states: Vec<InitialState>,
+    /// The client addresses of the nodes that it knew.
+    nodes: BTreeSet<String>,
+}
+
+impl StoppedNode {
+    /// Replays the WALs. The caller must hold the directory's lock.
+    pub(in crate::command) fn read(
+        data: &Path,
+        opened: &mut OpenDirectory,
+        options: ReadOptions,
+    ) -> Result<StoppedNode, Failure> {
+        let Superblock { cluster, cells, shards, hosted, .. } = opened.superblock;
+        let directory = locations::load(data, hosted);
+        let mut node = StoppedNode {
+            header: BackupHeader { cluster, lineages: vec![Lineage::default(); cells.into()] },
+            states: Vec::new(),
+            nodes: directory.all_members().map(|member| member.client_address.clone()).collect(),
+        };
+        for shard in (0..shards).map(ShardId) {
+            let hosted = opened.superblock.placement().shard(shard.0).cells.iter();
+            let selected =
+                Vec::from_iter(hosted.filter(|cell| options.only.is_none_or(|only| only == *cell)));
+            if !selected.is_empty() {
+                last_states(options, data, opened, shard, &selected, &mut node)?;
+            }
+        }
+        node.states.sort_unstable_by_key(|state| state.cell);
+        // The backup would suggest an epoch that the cluster has already used.
+        if let Some(state) = node.states.iter().find(|state| state.table.epoch() < directory.epoch()) {
+            return Err(Failure::new(format!(
+                "{}: cell {} is in epoch {}, but the cluster has since been restored with epoch {}; \
+                 use a backup of the restored cluster",
+                data.display(),
+                state.cell,
+                state.table.epoch(),
+                directory.epoch()
+            )));
+        }
+        Ok(node)
+    }
+
+    /// Saves the states to an unnamed temporary file.
+    pub(in crate::command) fn into_backup(self) -> Result<BackupFile, BackupError> {
+        BackupFile::temporary(|file| {
+            let mut encoder = BackupEncoder::new(file, &self.header)?;
+            for InitialState { cell, id, mut table } in self.states {
+                encoder.begin(cell);
+                table.begin_snapshot();
+                let mut is_last = false;
+                while !is_last {
+                    let mut bytes = Vec::new();
+                    is_last = table.write_snapshot(&mut bytes, SNAPSHOT_CHUNK_BYTES_MAX);
+                    encoder.write(id, is_last, &bytes)?;
+                }
+            }
+            encoder.finish(&self.nodes)
+        })
+    }
 }
 
 pub(super) async fn from_directory(
@@ -54,54 +119,30 @@ pub(super) async fn from_directory(
         return Err(Failure::new(message));
     }
     let mut opened = open(data)?;
-    let Superblock { cluster, cells, shards, hosted, .. } = opened.superblock;
     let disk = |error: DiskError| Failure::new(format!("{path}: {error}"));
     opened.directory.lock().map_err(disk)?;
     let only = args.cell.map(CellId);
-    let mut states = Vec::new();
-    for shard in (0..shards).map(ShardId) {
-        let selected = opened.superblock.placement().shard(shard.0).cells.iter();
-        let selected: Vec<CellId> = selected.filter(|cell| only.is_none_or(|only| only == *cell)).collect();
-        if !selected.is_empty() {
-            last_states(args, data, &mut opened, shard, &selected, &mut states)?;
-        }
-    }
+    let options = ReadOptions { only, drops_damaged_last_batch: args.drop_damaged_last_batch };
+    let StoppedNode { header, states, nodes } = StoppedNode::read(data, &mut opened, options)?;
     if states.is_empty() {
         let what = only.map_or("any cell".to_owned(), |cell| format!("cell {cell}"));
         return Err(Failure::new(format!("{path}: no data for {what}")));
     }
-    let directory = locations::load(data, hosted);
-    // The backup would suggest an epoch that the cluster has already used.
-    if let Some(state) = states.iter().find(|state| state.lineage.epoch < directory.epoch()) {
-        return Err(Failure::new(format!(
-            "{path}: cell {} is in epoch {}, but the cluster has since been restored with epoch {}; \
-             use a backup of the restored cluster",
-            state.cell,
-            state.lineage.epoch,
-            directory.epoch()
-        )));
-    }
-    let missing = CellSet::all(cells).without(states.iter().map(|state| state.cell).collect());
+    let missing = CellSet::all(header.cells()).without(states.iter().map(|state| state.cell).collect());
     if only.is_none() && !missing.is_empty() {
         print_stderr(&format!(
             "warning: {path} has no data for cells {missing}; \
              a restore also needs a backup that contains them"
         ));
     }
-    states.sort_unstable_by_key(|state| state.cell);
-    let mut header = BackupHeader { cluster, lineages: vec![Lineage::default(); cells.into()] };
-    for state in &states {
-        header.lineages[usize::from(state.cell.0)] = state.lineage;
-    }
-    let nodes = directory.all_members().map(|member| member.client_address.clone()).collect();
     let (summaries, _) =
         write_backup(args, url, &header, &nodes, async |output| write_states(states, output).await).await?;
     Ok((header, summaries))
 }
 
-async fn write_states(states: Vec<LastState>, file: &mut Output) -> Result<Vec<SnapshotSummary>, Failure> {
+async fn write_states(states: Vec<InitialState>, file: &mut Output) -> Result<Vec<SnapshotSummary>, Failure> {
     let mut summaries = Vec::new();
-    for LastState { cell, id, mut table, .. } in states {
+    for InitialState { cell, id, mut table } in states {
         file.begin(cell);
         table.begin_snapshot();
         let mut bytes = Vec::new();
@@ -120,15 +161,15 @@ async fn write_states(states: Vec<LastState>, file: &mut Output) -> Result<Vec<S
     Ok(summaries)
 }
 
-/// Replays a shard's WAL into `states`. Skips the cells that have retired, or have not received any state
+/// Replays a shard's WAL into `node`. Skips the cells that have retired, or have not received any state
 /// yet.
 fn last_states(
-    args: &SaveArgs,
+    options: ReadOptions,
     data: &Path,
     opened: &mut OpenDirectory,
     shard: ShardId,
     selected: &[CellId],
-    states: &mut Vec<LastState>,
+    node: &mut StoppedNode,
 ) -> Result<(), Failure> {
     let path = data.display();
     let directory = &mut opened.directory;
@@ -136,7 +177,7 @@ fn last_states(
     let mut restores: BTreeMap<CellId, Restore> =
         selected.iter().map(|cell| (*cell, Restore::new())).collect();
     let mut with_state = CellSet::default();
-    let read_log = if args.drop_damaged_last_batch { salvage } else { inspect };
+    let read_log = if options.drops_damaged_last_batch { salvage } else { inspect };
     let inspected = read_log(directory, &opened.superblock, shard, &mut |_, record| {
         if record.kind == RecordKind::Retired {
             restores.remove(&record.cell);
@@ -153,8 +194,8 @@ fn last_states(
     let inspection = inspected.map_err(|error| {
         let mut message = format!("{path}: {error}");
         if matches!(error, RecoveryError::LastBatchDamaged { .. }) {
-            message += "\nIf a majority of the nodes cannot start, --drop-damaged-last-batch saves this \
-                        directory up to the damage. ";
+            message += "\nIf a majority of the nodes cannot start, `lockstep snapshot save --data` with \
+                        --drop-damaged-last-batch saves this directory up to the damage. ";
             message += DROPPED_BATCH_ADVICE;
         }
         Failure { message, code: exit_code(&error) }
@@ -192,7 +233,8 @@ fn last_states(
                 code: exit::CORRUPT,
             },
         })?;
-        states.push(LastState { cell, id, lineage: Lineage { epoch: table.epoch(), bootstrap_id }, table });
+        node.header.lineages[usize::from(cell.0)] = Lineage { epoch: table.epoch(), bootstrap_id };
+        node.states.push(InitialState { cell, id, table });
     }
     Ok(())
 }

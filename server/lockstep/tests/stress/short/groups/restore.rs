@@ -48,15 +48,13 @@ fn two_groups_are_restored_as_one_under_other_ids() {
     fleet.cli(2).fails("snapshot save --timeout 500ms incomplete", 69, "cell 0");
     assert!(!offline.path("incomplete").exists());
 
-    // Neither an empty node nor one that waits for the other is a survivor.
+    // An empty node is no survivor.
     fleet.wipe(2);
     configure_members(&fleet, "config", &[2, 3]);
     fleet.start_nodes(&[2, 3]);
     await_stderr(fleet.process(2), "the data directory is empty");
     let report = offline.json(&restore_line(&fleet, "config", 2, "all"));
-    assert_eq!((&report["node"], &report["unreachable_nodes"]), (&json!(1), &json!([fleet.client(1)])));
-    await_stderr(fleet.process(2), "serving");
-    offline.ok(&restore_line(&fleet, "config", 3, "all"));
+    assert_eq!(report["unreachable_nodes"], json!([fleet.client(1)]));
     fleet.cli(3).eventually("cells", 0, "group of cells 0 and 1\n  node 1");
     assert_eq!(epoch_of_grant(&fleet, 3, &moved, 0), 1);
 }
@@ -92,7 +90,7 @@ fn restore_refuses_while_a_group_serves_even_if_it_is_newer_than_the_backup() {
     offline.write("plaintext", &offline.read("new").replace("tls = ", "# "));
     offline.fails(&restore_line(&fleet, "plaintext", 4, "backup"), 70, "answers, but cannot be checked");
     assert!(!fleet.data(4).exists());
-    offline.prints(&restore, &format!("no answer from {}, {};", fleet.client(2), fleet.client(3)));
+    offline.expect(&restore, 0, &format!("no answer from {}, {};", fleet.client(2), fleet.client(3)));
 }
 
 #[test]
@@ -102,8 +100,11 @@ fn survivor_halts_once_it_has_reached_a_restored_node() {
     fleet.cli(1).ok("snapshot save backup");
     fleet.wipe(1);
     fleet.kill(2);
-    offline
-        .prints(&restore_line(&fleet, "config", 1, "backup"), &format!("no answer from {}", fleet.client(2)));
+    offline.expect(
+        &restore_line(&fleet, "config", 1, "backup"),
+        0,
+        &format!("no answer from {}", fleet.client(2)),
+    );
     fleet.start_nodes(&[1]);
     fleet.cli(1).eventually("health", 0, "healthy");
 
@@ -114,7 +115,7 @@ fn survivor_halts_once_it_has_reached_a_restored_node() {
     offline.fails(&serve, 78, "the cluster has been restored with epoch 1");
     offline.fails(&format!("snapshot save stale --data {}", fleet.name(2)), 70, "restored with epoch 1");
 
-    // "A node has halted" in docs/ops/restore.md.
+    // "A node has halted" in docs/ops/runbook.md.
     std::fs::rename(fleet.data(2).join("directory"), offline.path("evidence")).unwrap();
     fleet.start_nodes(&[2]);
     fleet.cli(2).eventually("health --cell 1", 0, "healthy");
@@ -174,17 +175,14 @@ fn partial_and_retired_directories_are_inspected_and_restored() {
         );
     }
     let first = format!("{retired}.backup");
-    let both = format!("{first} {partial}.backup");
-    offline.fails(&restore_line(&fleet, "config", 1, &both), 70, "already contains cluster data");
-    fleet.wipe(1);
-    let report = offline.json(&restore_line(&fleet, "config", 1, &both));
+    let report = offline.json(&restore_line(&fleet, "config", 1, &format!("{partial}.backup")));
     assert!((0..2).all(|cell| report["cells"][cell]["backup"] == true), "{report}");
 
     // Only cell 0 knows that the empty cell owns the namespace.
     fleet.wipe(1);
     offline.fails(&restore_line(&fleet, "config", 1, &first), 70, "pass --empty-cells 1");
     let line = restore_line(&fleet, "config", 1, &format!("--empty-cells 1 {first}"));
-    offline.prints(&line, &format!("no answer from {}", fleet.client(2)));
+    offline.expect(&line, 0, &format!("no answer from {}", fleet.client(2)));
     fleet.start_nodes(&[1]);
     fleet.cli(1).eventually("health", 0, "healthy");
     assert_eq!(epoch_of_grant(&fleet, 1, &moved, 1), 1);
@@ -199,5 +197,6 @@ fn wiped_group_is_told_to_restore() {
         let advice = "the whole cluster needs `lockstep restore`";
         await_stderr(fleet.process(wiped), advice);
         fleet.cli(survivor).expect("health", 2, advice);
+        fleet.cli(survivor).fails("init", 70, advice);
     }
 }
