@@ -99,8 +99,9 @@ impl Health {
             (
                 WAITING_FOR_INIT,
                 format!(
-                    "{last_error}. If the cluster has granted locks before, do not initialize it. Add the \
-                     nodes that still have data to --endpoints, and check that they run. {LOST_GROUP_ADVICE}"
+                    "the nodes that answered have no data. If the cluster has granted locks before, do not \
+                     initialize it. Add any nodes that still have data to --endpoints, and check that they \
+                     run. {LOST_GROUP_ADVICE}. Replies: {last_error}"
                 ),
             )
         } else {

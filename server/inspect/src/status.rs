@@ -35,7 +35,7 @@ const NOT_BOOTSTRAPPED: &str =
     "not bootstrapped: all initial members must be online at the same time. If they are, check their logs";
 /// Used when some members are down, since a reformatted node also reports that it is not bootstrapped.
 const BOOTSTRAP_UNKNOWN: &str = "no responding node has state for this cell; start the other members (a new \
-    cell bootstraps once all of them are online)";
+    or restored cell bootstraps once all of them are online)";
 pub(crate) const COMMITS_STALLED: &str =
     "commits are stalled; locks cannot be granted until a majority can receive and store entries";
 const LEADERLESS: &str =

@@ -33,6 +33,15 @@ pub fn latest(data: &Path) -> io::Result<Option<Epoch>> {
     Ok(epochs(data, "")?.into_iter().filter(has_data).max())
 }
 
+/// Returns the subdirectories into which an operator has moved a node's data.
+pub fn moved_by_hand(data: &Path) -> Vec<PathBuf> {
+    let names =
+        data.read_dir().into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let paths =
+        names.filter(|it| it.starts_with(PREFIX) && !it.starts_with(EPOCH_PREFIX)).map(|it| data.join(it));
+    paths.filter(|path| path.join(FileName::Superblock.to_string()).exists()).collect()
+}
+
 /// Durably moves the directory's contents to [`path`].
 ///
 /// # Errors

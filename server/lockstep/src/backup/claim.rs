@@ -34,16 +34,14 @@ pub(crate) async fn list(
     Ok(claims.collect())
 }
 
-/// Creates a claim. An existing one keeps its age.
+/// Creates a claim, or returns `false` if it exists.
 pub(crate) async fn create(
     store: &dyn Store,
     prefix: &ObjectUrl,
     cluster: ClusterId,
     epoch: Epoch,
-) -> Result<(), StoreError> {
-    // The listing also fails for a missing backup directory, which the write would create.
-    if list(store, prefix, Some(cluster)).await?.iter().any(|claim| claim.epoch == epoch) {
-        return Ok(());
-    }
-    store.put_empty(&prefix.join(&format!("{cluster}/epoch-{epoch}.claimed"))).await
+) -> Result<bool, StoreError> {
+    // The listing fails for a missing backup directory, which the write would create.
+    list(store, prefix, Some(cluster)).await?;
+    store.create_empty(&prefix.join(&format!("{cluster}/epoch-{epoch}.claimed"))).await
 }

@@ -67,11 +67,23 @@ impl Store for Directory {
         self.put_parts(url).await?.complete().await
     }
 
+    async fn create_empty(&self, url: &ObjectUrl) -> Result<bool, StoreError> {
+        let created = blocking(url, |url| {
+            let directory = create_parents(url)?;
+            let file = match File::create_new(&url.key) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(false),
+                result => result?,
+            };
+            inherit_owner(&file, directory)?;
+            file.sync_all()?;
+            File::open(directory)?.sync_all().map(|()| true)
+        });
+        created.await
+    }
+
     async fn put_parts(&self, url: &ObjectUrl) -> Result<Box<dyn Parts>, StoreError> {
         let partial = blocking(url, |url| {
-            let directory = parent(Path::new(&url.key));
-            create_directory(parent(directory))?;
-            create_directory(directory)?;
+            let directory = create_parents(url)?;
             let (file, path) = create_partial(directory)?;
             inherit_owner(&file, directory)?;
             Ok(PartialFile { url: url.clone(), file: Arc::new(file), path: Some(path) })
@@ -175,6 +187,13 @@ fn version(metadata: &Metadata) -> String {
 
 fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
+}
+
+/// Creates the two directories above an object, and returns the inner one.
+fn create_parents(url: &ObjectUrl) -> io::Result<&Path> {
+    let directory = parent(Path::new(&url.key));
+    create_directory(parent(directory))?;
+    create_directory(directory).map(|()| directory)
 }
 
 fn create_directory(path: &Path) -> io::Result<()> {

@@ -15,7 +15,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::path::Path;
 use object_store::{
     Certificate, ClientOptions, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
-    PutPayload, RetryConfig,
+    PutMode, PutPayload, RetryConfig,
 };
 
 use super::store::{ErrorKind, Object, Parts, Store, StoreError};
@@ -61,6 +61,15 @@ impl Store for Bucket {
 
     async fn put_empty(&self, url: &ObjectUrl) -> Result<(), StoreError> {
         self.0.put(&path(url), PutPayload::new()).await.map(drop).map_err(failed(url))
+    }
+
+    async fn create_empty(&self, url: &ObjectUrl) -> Result<bool, StoreError> {
+        match self.0.put_opts(&path(url), PutPayload::new(), PutMode::Create.into()).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            // Some stores reject the condition.
+            Err(_) => self.put_empty(url).await.map(|()| true),
+        }
     }
 
     async fn put_parts(&self, url: &ObjectUrl) -> Result<Box<dyn Parts>, StoreError> {

@@ -104,7 +104,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long, conflicts_with = "drill")]
     ignore_running_nodes: bool,
     /// How long to wait for the members to answer, and then for the restored cluster to start.
-    #[arg(long, global = true, default_value = "1m", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, global = true, default_value = "1m", value_name = "DURATION")]
+    #[arg(value_parser = humantime::parse_duration)]
     timeout: Duration,
     /// Print JSON (64-bit integers as strings), and ask nothing.
     #[arg(long)]
@@ -185,6 +186,7 @@ impl<'a> Restore<'a> {
 
     fn run(mut self) -> Result<(), Failure> {
         let args = self.args;
+        let survey = state::survey(&mut self.sources)?;
         let members = Members::wait(&self.cluster, self.settings.node.node, self.local.member.as_ref());
         let members = self.runtime.block_on(members)?;
         let survivors = self.find_survivors()?;
@@ -195,11 +197,19 @@ impl<'a> Restore<'a> {
             print(&plan::describe_finished(epoch, args.json));
             return Ok(());
         }
-        check_survivors(args, &survivors)?;
+        let own = &members.states[usize::from(self.settings.node.node.0) - 1];
+        check_survivors(args, &survivors).map_err(|mut failure| {
+            if matches!(own, Member::Running(_)) {
+                failure.message += &format!(
+                    "\n{} is this host's node, so only stop it, and skip steps 2 to 4 for it.",
+                    self.settings.local.own.client
+                );
+            }
+            failure
+        })?;
         if !args.only_plans() {
             members.check_ready()?;
         }
-        let survey = state::survey(&mut self.sources)?;
         check_empty_cells(args, args.grace, self.sources.missing_cells())?;
         let epochs = self.add_claims(survivors.add_epochs(self.sources.epochs.clone()), &members);
         let epoch = choose_epoch(&args.epoch_args, &epochs, &members.states)?;
@@ -241,7 +251,8 @@ impl<'a> Restore<'a> {
         if !self.args.drill {
             let epochs = self.runtime.block_on(self.sources.current_epochs());
             check_epoch(*epoch, &epochs, &members.states)?;
-            self.runtime.block_on(self.sources.claim(*epoch));
+            let is_resumed = unfinished_epoch(&members.states) == Some(*epoch);
+            self.runtime.block_on(self.sources.claim(*epoch, is_resumed))?;
         }
         for position in &order {
             self.fill(*position, &members.states[*position], *epoch, &mut states).map_err(|failure| Failure {

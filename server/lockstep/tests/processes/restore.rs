@@ -125,8 +125,20 @@ fn abandoned_restore_starts_over_from_the_survivors_data() {
     }
     fleet.start_nodes(&[1, 2, 3]);
     cli.fails(&restore_line(&fleet, 1, CHOICES), 70, "use --epoch 2");
-    cli.ok(&restore_line(&fleet, 1, "--epoch 2 --grace 0s"));
+    cli.expect(&restore_line(&fleet, 1, "--epoch 2 --grace 0s"), 0, "Not used: ");
     fleet.cli(1).eventually("policy show", 0, "5m");
+}
+
+#[test]
+fn emptying_a_half_moved_directory_keeps_its_data_together() {
+    let fleet = stopped_cluster(1);
+    let data = fleet.data(1);
+    let old = checksums(&data);
+    std::fs::create_dir(data.join("before-epoch-1.partial")).unwrap();
+    std::fs::rename(data.join("superblock"), data.join("before-epoch-1.partial/superblock")).unwrap();
+    empty_as_documented(&fleet, 1);
+    fleet.offline().prints(&restore_line(&fleet, 1, "--epoch 2 --grace safe"), "again after 6m");
+    assert_eq!(checksums(&data.join("before-epoch-1")), old);
 }
 
 #[test]

@@ -98,7 +98,10 @@ pub(super) fn check_epoch(epoch: Epoch, epochs: &EpochRecord, members: &[Member]
         return Ok(());
     };
     let option = epoch_option(next_epoch(epochs));
-    fail(format!("nothing was changed: {reason}, so tokens could repeat; use {option} or higher"))
+    fail(format!(
+        "nothing was changed: {reason}, so tokens could repeat. Make sure that no restored cluster is \
+         running elsewhere, and then use {option} or higher"
+    ))
 }
 
 /// Suggests an epoch above all on record. Without a trusted location, the date stands in for the record.

@@ -104,7 +104,11 @@ impl LocalDirectory {
         }
         // Formatting takes the lock again. A node that starts in between finds no data, and waits.
         self.lock = None;
-        let formatted = restore(&self.data, options, states)?;
+        let formatted = restore(&self.data, options, states).or_else(|error| {
+            fail(format!(
+                "{error}. Keep any subdirectory `before-epoch-N`, because the restore still needs it"
+            ))
+        })?;
         print_stderr(&format!("filled {}, {formatted}", self.data.display()));
         formatted.warning.iter().for_each(|warning| print_stderr(warning));
         Ok(())

@@ -56,7 +56,8 @@ impl Plan {
             )));
         };
         let question = format!(
-            "Restore with epoch {}, and grant no locks for {}? This ends every session and lease. Type yes:",
+            "{} with epoch {}, and grant no locks for {}? Type yes:",
+            if args.drill { "Create a drill" } else { "End every session and lease, restore" },
             self.epoch,
             describe_periods(&self.survey.choices.get(grace))
         );
@@ -73,6 +74,22 @@ impl Plan {
         if let Some(path) = restore.local.destination(self.epoch) {
             text += &format!("  This host's old data moves to {}.\n", path.display());
         }
+        for path in old_data::moved_by_hand(&restore.settings.node.data) {
+            text += &format!(
+                "Not used: {}. If it has a survivor's data, save it with `lockstep snapshot save --data`, \
+                 and add that file.\n",
+                path.display()
+            );
+        }
+        let mut saved = restore.sources.backups.iter().flat_map(|source| source.file.nodes());
+        if restore.args.drill
+            && let Some(address) = saved.find(|it| restore.cluster.endpoints.contains(it))
+        {
+            text += &format!(
+                "Warning: the real cluster has used {address}, so its clients may accept this drill's locks. \
+                 To recover from a real loss, omit --drill.\n"
+            );
+        }
         if !self.unreachable.is_empty() {
             text += &format!(
                 "Old nodes: no answer from {}; before you go on, make sure that they never run with their old \
@@ -83,7 +100,7 @@ impl Plan {
         text += &describe_epoch(self.epoch, &self.epochs, &self.members.states);
         text += if restore.args.drill {
             "Clients: a drill grants the same locks with higher fences. Use addresses that no real client \
-             lists, or other certificates. It then needs no grace period.\n"
+             lists, or other certificates. Any grace period is then enough, even 0s.\n"
         } else {
             "Clients: the policy of the sources returns. If you have revoked access since they were saved, \
              keep clients out until you have applied the current policy.\n"
@@ -156,8 +173,9 @@ impl Outcome {
         let Restore { cluster, local, settings, .. } = restore;
         let saved = self.cells.values().flat_map(|(_, saved)| saved);
         let mut text = format!(
-            "cluster {} {} with epoch {}; discarded {} and {}\n\
+            "{} {} {} with epoch {}; discarded {} and {}\n\
              Counting from {}, locks are granted again after {}.\nNext:\n",
+            if cluster.id.is_drill() { "drill cluster" } else { "cluster" },
             cluster.id,
             if self.was_already_restored { "was already restored" } else { "restored" },
             plan.epoch,

@@ -160,18 +160,29 @@ impl Sources {
         epochs
     }
 
-    /// Claims `epoch` in every prefix, or warns.
-    pub(super) async fn claim(&self, epoch: Epoch) {
+    /// Claims `epoch` in every prefix, or warns. Fails if a rival has claimed it, unless this restore
+    /// `is_resumed`.
+    pub(super) async fn claim(&self, epoch: Epoch, is_resumed: bool) -> Result<(), Failure> {
+        // The first claim decides, because two prefixes may be names of one directory.
+        let mut is_ours = is_resumed;
         for prefix in &self.prefixes {
             let create =
                 async { claim::create(&*open_store(prefix)?, prefix, self.header().cluster, epoch).await };
-            if let Err(cause) = with_timeout(prefix, create).await {
-                print_stderr(&format!(
+            match with_timeout(prefix, create).await {
+                Ok(false) if !is_ours => {
+                    return fail(format!(
+                        "nothing was changed: a restore has claimed epoch {epoch} in {prefix} just now. \
+                         Find out who is running it before you try again"
+                    ));
+                }
+                Ok(_) => is_ours = true,
+                Err(cause) => print_stderr(&format!(
                     "warning: cannot record epoch {epoch}: {cause}. Record it yourself: \
                      a later restore needs a higher epoch, but may not suggest one"
-                ));
+                )),
             }
         }
+        Ok(())
     }
 
     /// Returns the backups that are not being restored, although they may have the newest state of a cell.
@@ -276,10 +287,10 @@ async fn add_claims(
     Ok(())
 }
 
-async fn with_timeout(
+async fn with_timeout<T>(
     prefix: &ObjectUrl,
-    operation: impl Future<Output = Result<(), StoreError>>,
-) -> Result<(), String> {
+    operation: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T, String> {
     match tokio::time::timeout(STORE_TIMEOUT, operation).await {
         Ok(result) => result.map_err(|error| error.message),
         Err(_) => Err(format!(

@@ -19,10 +19,18 @@ fn tracer(fleet: &Fleet, syscalls: &str, fault: &str, step: usize) -> Command {
     command
 }
 
+fn has_strace() -> bool {
+    let works = Command::new("strace").arg("true").output().is_ok_and(|output| output.status.success());
+    if !works {
+        lockstep_local::skip("needs strace");
+    }
+    works
+}
+
 /// Loses nodes 2 and 3 for each step, until `interrupt` returns `false` because the restore had fewer steps.
 fn check_each_step(interrupt: impl Fn(&mut Fleet, usize) -> bool) {
-    if !Command::new("strace").arg("true").output().is_ok_and(|output| output.status.success()) {
-        return lockstep_local::skip("needs strace");
+    if !has_strace() {
+        return;
     }
     let mut fleet = stopped_cluster(3);
     let cli = fleet.offline();
@@ -131,4 +139,31 @@ fn receiving_node_runs_out_of_space_at_each_write() {
         assert!(!has_failed || checksums(&fleet.data(3)).is_empty(), "step {step}");
         has_failed
     });
+}
+
+#[test]
+fn rivals_on_other_machines_cannot_share_an_epoch() {
+    if !has_strace() {
+        return;
+    }
+    let mut fleet = stopped_cluster(1);
+    let cli = fleet.offline();
+    fleet.wipe(1);
+    cli.ok(&format!("cert node {0} --host {0}", fleet.name(2)));
+    cli.write("other", &cli.read("config").replace(&fleet.name(1), &fleet.name(2)));
+    // A second name of the location must not make a command its own rival.
+    std::os::unix::fs::symlink("backups", cli.path("alias")).unwrap();
+    let rivals = [(1, "--config config"), (2, "--config other")].map(|(node, config)| {
+        // A command creates directories between its last listing and its claim.
+        let mut command = tracer(&fleet, "/^mkdir", "delay_enter=500ms", 1);
+        let line = restore_line(&fleet, node, CHOICES).replace("--config config", config);
+        command.args(["-f", PROGRAM]).args(line.split(' ')).arg("alias");
+        Process::spawn(command)
+    });
+    let mut outputs = rivals.map(finish);
+    outputs.sort_by_key(|output| output.code);
+    assert!(
+        outputs[0].matches(0, "restored") && outputs[1].matches(70, "has claimed epoch 1"),
+        "{outputs:?}"
+    );
 }
