@@ -113,7 +113,8 @@ impl Plan {
         for (path, time_ms) in &self.survey.times_ms {
             let mut cells = Vec::from_iter((0..sources.header().cells()).map(CellId));
             cells.retain(|cell| sources.newest(*cell).is_some_and(|(source, _)| source.path == *path));
-            let role = if cells.is_empty() { "the grace period only" } else { &format_cells(&cells) };
+            let role =
+                if cells.is_empty() { "the grace period and the policy" } else { &format_cells(&cells) };
             text += &format!("  {}: used for {role}, {}\n", path.display(), describe_age(*time_ms));
         }
         if !sources.missing_cells().is_empty() {
