@@ -43,11 +43,11 @@ var (
 	methodKeepAlive    = method{"keep-alive", pool.Critical, `"valid_ms"`}
 	methodGetSession   = method{"get-session", pool.Urgent, `"claims"`}
 	methodCloseSession = method{"close-session", pool.Urgent, `"released"`}
-	methodAcquire      = method{"acquire", pool.Ordinary, `"outcome"`}
+	methodAcquire      = method{"acquire", pool.Borrowing, `"outcome"`}
 	methodRelease      = method{"release", pool.Urgent, `"released"`}
 	methodCancel       = method{"cancel", pool.Urgent, `{}`}
-	methodSetValue     = method{"set-value", pool.Ordinary, `"found"`}
-	methodAcquireLease = method{"acquire-lease", pool.Ordinary, `"outcome"`}
+	methodSetValue     = method{"set-value", pool.Borrowing, `"found"`}
+	methodAcquireLease = method{"acquire-lease", pool.Borrowing, `"outcome"`}
 	methodRenewLease   = method{"renew-lease", pool.Critical, `"valid_ms"`}
 	methodReleaseLease = method{"release-lease", pool.Urgent, `"released"`}
 	methodGetLock      = method{"get-lock", pool.Ordinary, `"holders"`}

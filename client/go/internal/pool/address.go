@@ -19,6 +19,10 @@ const (
 
 	ordinaryDialsMax = 4
 	urgentDialsMax   = 2
+
+	// lendingCallsMax is the number of calls at which an urgent connection is no longer lent. The other streams are
+	// reserved for urgent calls.
+	lendingCallsMax = 4
 )
 
 type address struct {
@@ -50,10 +54,32 @@ func (a *address) connections() []*Connection {
 }
 
 func (a *address) take(ctx context.Context, priority Priority) (*Connection, error) {
-	if priority == Ordinary {
-		return a.ordinary.take(ctx, priority)
+	if priority == Urgent || priority == Critical {
+		return a.urgent.take(ctx, priority)
 	}
-	return a.urgent.take(ctx, priority)
+	if priority == Borrowing {
+		if c := a.borrow(); c != nil {
+			return c, nil
+		}
+	}
+	return a.ordinary.take(ctx, priority)
+}
+
+// borrow takes room on an urgent connection if that saves a handshake, and otherwise returns nil.
+func (a *address) borrow() *Connection {
+	a.pool.mu.Lock()
+	defer a.pool.mu.Unlock()
+	if slices.ContainsFunc(a.ordinary.connections, (*Connection).hasRoom) {
+		return nil
+	}
+	for _, c := range a.urgent.connections {
+		// After a timeout, a new connection may reach a better proxy.
+		if c.isMultiplexed() && c.hasRoom() && c.calls < lendingCallsMax && !c.needsSuccessor {
+			c.calls++
+			return c
+		}
+	}
+	return nil
 }
 
 // startMonitor runs the monitor for as long as the address has connections, dials or unanswered requests.

@@ -43,6 +43,8 @@ type Priority int
 const (
 	// Ordinary calls can be numerous, and can occupy a connection for a long time.
 	Ordinary Priority = iota
+	// Borrowing calls are ordinary, but have small requests and replies, so a few may use an urgent HTTP/2 connection.
+	Borrowing
 	// Urgent calls are short, and have connections of their own.
 	Urgent
 	// Critical calls are urgent, and go to the front of the queue.
