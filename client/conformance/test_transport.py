@@ -82,6 +82,22 @@ def test_silent_handshake_does_not_block_later_calls(cluster, start, name):
 
 
 @only("go", "node")
+def test_new_client_with_one_lock_opens_one_connection(cluster, start, name):
+    unblock = cluster.block(name)
+    with Relay(cluster) as relay:
+        worker = start(ttl=10, PROXY=relay.address)
+        worker.send(f"acquire a {name} exclusive forever")
+        cluster.await_waiter(name)
+        unblock()
+        worker.expect("a", "acquired")
+        # The first keep-alive is due after a third of the TTL.
+        time.sleep(4)
+        worker.release("a")
+        cluster.await_unused(name)
+        assert relay.accepted == 1
+
+
+@only("go", "node")
 def test_waiters_share_http2_connections(cluster, start, name):
     cluster.block(name)
     with Relay(cluster) as relay:

@@ -68,18 +68,21 @@ export type Method = keyof Replies;
  * Each method's `Request` flags, and a `field` that all its replies have.
  * An open counts as control, so that it leaves a connection ready for the first keep-alive.
  */
-export const METHODS: Record<Method, { field?: string; isControl: boolean; isUrgent: boolean }> = {
+export const METHODS: Record<
+  Method,
+  { field?: string; isControl: boolean; isUrgent: boolean; mayBorrow?: boolean }
+> = {
   "open-session": { field: "session", isControl: true, isUrgent: false },
   "keep-alive": { field: "valid_ms", isControl: true, isUrgent: true },
   "get-session": { field: "claims", isControl: true, isUrgent: false },
   "close-session": { field: "released", isControl: true, isUrgent: false },
-  acquire: { field: "outcome", isControl: false, isUrgent: false },
+  acquire: { field: "outcome", isControl: false, isUrgent: false, mayBorrow: true },
   release: { field: "released", isControl: true, isUrgent: false },
   cancel: { isControl: true, isUrgent: false },
-  "acquire-lease": { field: "outcome", isControl: false, isUrgent: false },
+  "acquire-lease": { field: "outcome", isControl: false, isUrgent: false, mayBorrow: true },
   "renew-lease": { field: "grant", isControl: true, isUrgent: true },
   "release-lease": { field: "released", isControl: true, isUrgent: false },
-  "set-value": { field: "found", isControl: false, isUrgent: true },
+  "set-value": { field: "found", isControl: false, isUrgent: true, mayBorrow: true },
   "check-token": { field: "current", isControl: false, isUrgent: true },
   "get-lock": { field: "holders", isControl: false, isUrgent: true },
   watch: { field: "changes", isControl: false, isUrgent: false },

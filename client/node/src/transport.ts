@@ -175,7 +175,7 @@ export class Transport {
     scope.throwIfAborted();
     const { credentials } = this.settings;
     credentials.refresh();
-    const { isControl, isUrgent } = METHODS[method];
+    const { isControl, isUrgent, mayBorrow } = METHODS[method];
     attempt.exchange = new Exchange({
       path: `/v1/${method}`,
       token: credentials.token,
@@ -185,6 +185,7 @@ export class Transport {
       },
       isControl,
       isUrgent,
+      mayBorrow,
       pollMs: options.pollMs ?? 0,
       timeoutMs,
     });

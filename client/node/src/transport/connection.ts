@@ -9,6 +9,8 @@ import { Liveness } from "./liveness.js";
 /** Shorter than the usual limits of proxies and balancers, so that requests rarely meet a closing connection. */
 const IDLE_MS_MAX = 25_000;
 const STREAMS_MAX = 1_024;
+/** A control connection with this many requests is no longer lent. */
+const LENDING_REQUESTS_MAX = 4;
 /** The default of 10 MB resets streams in a burst of large replies. */
 const HTTP2_MEMORY_MB = 256;
 
@@ -47,6 +49,13 @@ export abstract class Connection {
 
   get isVacant(): boolean {
     return !this.#isRetired && this.socket.writable && this.exchanges.size < this.capacity;
+  }
+
+  /** Whether it would still have most of its room after another request. That never holds for HTTP/1.1. */
+  get isLendable(): boolean {
+    return (
+      this.isVacant && this.exchanges.size < Math.min(LENDING_REQUESTS_MAX, Math.floor(this.capacity / 4))
+    );
   }
 
   get isClosed(): boolean {

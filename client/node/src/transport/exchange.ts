@@ -12,6 +12,8 @@ export interface Request {
   body?: () => string;
   /** Whether it keeps or ends a hold. Such requests have their own connections. */
   isControl: boolean;
+  /** Whether it may use a control connection to save a handshake. It and its reply must be small. */
+  mayBorrow?: boolean;
   /** Whether it overtakes the other requests that wait for a connection. */
   isUrgent: boolean;
   /** How long a healthy proxy may stay silent, because the request is a long poll or a stream. */

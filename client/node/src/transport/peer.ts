@@ -51,7 +51,9 @@ export class Peer {
       for (const connection of this.#connections()) connection.retire();
     }
     this.#ticker ??= this.#startTicker();
-    (exchange.request.isControl ? this.#control : this.#general).submit(exchange);
+    const { isControl, mayBorrow } = exchange.request;
+    const isBorrowing = mayBorrow && !this.#general.hasVacancy && this.#control.canLend;
+    (isControl || isBorrowing ? this.#control : this.#general).submit(exchange);
   }
 
   /** Ends the use of this address. Requests that were sent may finish. */

@@ -37,6 +37,15 @@ export class Pool {
     return this.#queuedCount === 0 && [...this.connections].every((it) => it.exchanges.size === 0);
   }
 
+  get hasVacancy(): boolean {
+    return this.#vacant.some((connection) => connection.isVacant);
+  }
+
+  /** Whether the next request would be sent at once, on a connection that has room to spare. */
+  get canLend(): boolean {
+    return this.#vacant.at(-1)?.isLendable ?? false;
+  }
+
   submit(exchange: Exchange): void {
     const queue = exchange.request.isUrgent ? this.#urgentQueue : this.#queue;
     queue.add(exchange);
