@@ -189,6 +189,25 @@ func TestSlowProxyThatCannotHandshakeCostsNoLock(t *testing.T) {
 	expect(t, kept.Release(background), nil)
 }
 
+func TestNeedlessHandshakeIsCancelled(t *testing.T) {
+	t.Parallel()
+	config := startSecured(t)
+	path := forward(t, config.Proxies[0])
+	config.Proxies = []string{path.address}
+	client := open(t, config)
+	path.isStalling.Store(true)
+	result := start(func() error { return errorOf(client.Acquire(background, "/ls/test/needless")) })
+	eventually(t, "a handshake stalls", func() bool { return path.open.Load() > 0 })
+	time.Sleep(500 * time.Millisecond)
+	path.isStalling.Store(false)
+	expect(t, receive(t, result), nil)
+	// The stalled handshake's own limit is 20 s.
+	time.Sleep(2 * time.Second)
+	if stalled := path.open.Load() - path.accepted.Load(); stalled > 0 {
+		t.Fatalf("%d stalled handshakes remain", stalled)
+	}
+}
+
 func TestCloseLeavesNoGoroutineOrSocket(t *testing.T) {
 	secured := startSecured(t)
 	for _, config := range []lockstep.Config{secured, {Proxies: []string{must(url.Parse(server.Proxy)).Host}}} {

@@ -48,9 +48,9 @@ type Connection struct {
 	needsSuccessor bool
 }
 
-func connect(l *lane) (*Connection, error) {
+func connect(ctx context.Context, l *lane) (*Connection, error) {
 	a := l.address
-	ctx, cancel := context.WithTimeout(a.pool.open, connectTimeout)
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	port := cmp.Or(a.proxy.url.Port(), a.proxy.url.Scheme)
 	tcp, err := raceConnect(ctx, net.JoinHostPort(a.ip, port))
@@ -71,12 +71,18 @@ func connect(l *lane) (*Connection, error) {
 
 func (c *Connection) handshake(ctx context.Context) error {
 	a := c.lane.address
+	socket := &turnTaker{Conn: c.socket, ctx: ctx}
+	if err := socket.startTurn(); err != nil {
+		return err
+	}
 	config := a.pool.tls()
 	config.ServerName = cmp.Or(config.ServerName, a.proxy.url.Hostname())
 	config.NextProtos = protocols()
 	c.tls = config
-	stream := tls.Client(c.socket, config)
-	if err := stream.HandshakeContext(ctx); err != nil {
+	stream := tls.Client(socket, config)
+	err := stream.HandshakeContext(ctx)
+	socket.endTurn()
+	if err != nil {
 		return err
 	}
 	c.transport = newTransport(stream)

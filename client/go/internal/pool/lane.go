@@ -16,6 +16,9 @@ type lane struct {
 
 	dials, dialsMax int
 	dialedAt        time.Time
+	// dialing is the context that the dials share. It is nil before the first, and after cancelDials.
+	dialing    context.Context
+	endDialing context.CancelFunc
 	// isStalled means that a call has had to wait, and that no connection has had room since, for stalledTicks.
 	isStalled    bool
 	stalledTicks int
@@ -106,20 +109,31 @@ func (l *lane) grow() {
 }
 
 func (l *lane) startDial() {
+	if l.dialing == nil {
+		l.dialing, l.endDialing = context.WithCancel(l.address.pool.open)
+	}
 	l.dials++
 	l.dialedAt = time.Now()
 	l.address.startMonitor()
-	go l.dial()
+	go l.dial(l.dialing)
 }
 
-func (l *lane) dial() {
+func (l *lane) cancelDials() {
+	l.endDialing()
+	l.dialing = nil
+}
+
+func (l *lane) dial(ctx context.Context) {
 	pool := l.address.pool
-	c, err := connect(l)
+	c, err := connect(ctx, l)
 
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
 	l.dials--
 	switch {
+	case err != nil && ctx != l.dialing:
+		// The dial was cancelled, which says nothing about the address. Calls may have started to wait since.
+		l.grow()
 	case err != nil:
 		l.fail(err)
 	case pool.open.Err() != nil:
@@ -134,6 +148,9 @@ func (l *lane) dial() {
 		l.address.callsPerConnection = c.callsMax
 		l.connections = append(l.connections, c)
 		l.offer(c)
+		if c.isMultiplexed() && c.hasRoom() {
+			l.cancelDials()
+		}
 	}
 }
 
