@@ -106,6 +106,10 @@ def wrapped(function: Callable[..., Any], convert: Callable[[Any], Any]) -> Call
         wrapped(async_rows, aiter),
         wrapped(rows, contextlib.closing),
         wrapped(async_rows, contextlib.aclosing),
+        wrapped(rows, lambda generator: (row for row in generator)),
+        # Decorators without `functools.wraps`.
+        lambda: rows(),
+        lambda: async_rows(),
     ],
 )
 def test_wrapped_generator_is_refused(lockstep_client: Client, function: Callable[..., Any]) -> None:
@@ -118,14 +122,20 @@ def test_wrapped_generator_is_refused(lockstep_client: Client, function: Callabl
 def test_generator_cannot_lead(lockstep_client: Client) -> None:
     with pytest.raises(TypeError, match="generator"):
         lockstep_client.lock(NAME).lead(rows)
+    with pytest.raises(TypeError, match="generator"):
+        lockstep_client.lock(NAME).lead(lambda hold: rows(hold))
 
 
 @pytest.mark.anyio
-async def test_async_wrapper_of_a_generator_is_refused(lockstep_async_client: AsyncClient) -> None:
-    @functools.wraps(async_rows)
+@pytest.mark.parametrize("uses_wraps", [True, False])
+async def test_async_wrapper_of_a_generator_is_refused(
+    lockstep_async_client: AsyncClient, uses_wraps: bool
+) -> None:
     async def wrapper(*_: object) -> object:
         return async_rows()
 
+    if uses_wraps:
+        functools.update_wrapper(wrapper, async_rows)
     with pytest.raises(TypeError, match="generator"):
         await lockstep_async_client.lock(NAME)(wrapper)()
     with pytest.raises(TypeError, match="generator"):
@@ -140,7 +150,64 @@ def test_function_that_has_finished_is_allowed(lockstep_client: Client) -> None:
     lock: Any = lockstep_client.lock(NAME)
     assert lock(wrapped(rows, list))() == [1]
     assert list(lock(wrapped(rows, exhaust))()) == []
+    assert list(lock(lambda: exhaust(rows()))()) == []
     assert list(lock(lambda: (row for row in [1]))()) == [1]
+    assert inspect.isasyncgen(lock(lambda: (row async for row in async_rows()))())
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("adapt", [lambda function: function, functools.partial], ids=["plain", "partial"])
+@pytest.mark.parametrize("use", ["decorator", "lead"])
+def test_async_function_in_a_task_is_cancelled_and_refused(
+    lockstep_client: Client, lockstep_async_client: AsyncClient, is_async: bool, adapt: Any, use: str
+) -> None:
+    tasks = []
+
+    async def work(*_: object) -> None:
+        await asyncio.sleep(0)
+
+    @functools.wraps(work)
+    def start(*_: object) -> object:
+        tasks.append(asyncio.create_task(work()))
+        return tasks[0]
+
+    @functools.wraps(work)
+    async def start_async(*_: object) -> object:
+        return start()
+
+    async def main() -> None:
+        lock: Any = (lockstep_async_client if is_async else lockstep_client).lock(NAME)
+        function = adapt(start_async if is_async else start)
+        with pytest.raises(TypeError, match="task"):
+            result = lock.lead(function) if use == "lead" else lock(function)()
+            if is_async:
+                await result
+        await asyncio.wait(tasks)
+        assert tasks[0].cancelled()
+
+    asyncio.run(main())
+    assert lockstep_client.get(NAME).holder_count == 0
+
+
+@pytest.mark.anyio
+async def test_other_tasks_are_allowed(lockstep_client: Client, lockstep_async_client: AsyncClient) -> None:
+    def start() -> asyncio.Task[int]:
+        return asyncio.create_task(asyncio.sleep(0.1, 1))
+
+    async def start_async() -> asyncio.Task[int]:
+        return start()
+
+    @functools.wraps(start_async)
+    async def finish() -> asyncio.Task[int]:
+        task = start()
+        await task
+        return task
+
+    lock: Any = lockstep_client.lock(NAME)
+    assert await lock(start)() == 1
+    assert await lock(wrapped(start, lambda task: task))() == 1
+    assert await (await lockstep_async_client.lock(NAME)(start_async)()) == 1
+    assert await (await lockstep_async_client.lock(NAME)(finish)()) == 1
 
 
 @pytest.mark.anyio

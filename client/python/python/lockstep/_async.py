@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeAlias, TypeVar, Unpack, cast, overload
 
 from . import _native
+from ._arguments import valid_permits, valid_token
 from ._base import (
     RELEASE_TIMEOUT,
     STOP_TIMEOUT,
@@ -23,7 +24,7 @@ from ._base import (
     seconds,
 )
 from ._cancellation import Canceller
-from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_generator
+from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_unfinished
 from ._errors import ClosedError, LockLostError, LockstepError
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
@@ -67,7 +68,7 @@ class AsyncClient(BaseClient):
 
     def semaphore(self, name: str, /, permits: int, **options: Unpack[LockOptions]) -> "AsyncLock":
         """Describe a lock that up to `permits` clients can hold, each in its own slot."""
-        return AsyncLock(self, (name,), permits, **options)
+        return AsyncLock(self, (name,), valid_permits(permits), **options)
 
     async def get(self, name: str) -> LockInfo:
         """Return a lock's holders and waiters."""
@@ -79,11 +80,11 @@ class AsyncClient(BaseClient):
 
     async def check(self, name: str, token: int, session: str | None = None) -> TokenInfo:
         """Check whether a token is current. The session is optional only for exclusive locks."""
-        return await wait(self._client().check(name, token, session))
+        return await wait(self._client().check(name, valid_token(token), session))
 
     async def revoke(self, name: str, token: int, session: str, *, force: bool = False) -> bool:
         """Ask a holder to release, or end its hold with `force`. Return whether the hold existed."""
-        return await wait(self._client().revoke(name, token, session, force))
+        return await wait(self._client().revoke(name, valid_token(token), session, force))
 
     async def renew_lease(self, name: str, key: str, ttl: Duration) -> "AsyncLease":
         """Extend the lease of `key` to `ttl` from now. Raises `LockLostError` if it has ended."""
@@ -222,7 +223,7 @@ class AsyncLock(BaseLock):
                 backoff.start_term()
                 with _when_set(stop, hold._hold.request_stop):
                     async with hold:
-                        result = None if stop.is_set() else refuse_generator(work, await work(hold))
+                        result = None if stop.is_set() else refuse_unfinished(work, await work(hold))
                         has_resigned = hold.release_requested
                 if not hold._was_lost and not has_resigned:
                     return result
@@ -271,7 +272,7 @@ class AsyncLock(BaseLock):
         async def wrapper(*args: Any, **kwargs: Any) -> T:
             arguments = decorated.bind(args, kwargs)
             async with self._renamed(decorated.names(arguments)) as hold:
-                return cast(T, refuse_generator(function, await decorated.call(arguments, hold)))
+                return cast(T, refuse_unfinished(function, await decorated.call(arguments, hold)))
 
         return decorated.wrap(wrapper)
 
@@ -448,7 +449,7 @@ async def _serve(
 ) -> None:
     while restarts.should_run():
         try:
-            refuse_generator(work, await work(partition))
+            refuse_unfinished(work, await work(partition))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) and task.cancelling():
                 raise

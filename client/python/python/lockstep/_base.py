@@ -60,6 +60,8 @@ clients: weakref.WeakSet["BaseClient"] = weakref.WeakSet()
 def duration(value: Duration, name: str) -> timedelta:
     if isinstance(value, timedelta):
         value = value.total_seconds()
+    if not isinstance(value, int | float):
+        raise TypeError(f"{name} must be seconds (int or float) or a timedelta, got {type(value).__name__}")
     if not 0 <= value < timedelta.max.total_seconds():
         raise InvalidRequestError(f"{name} must be a finite, non-negative number of seconds, got {value}")
     return timedelta(seconds=value)
@@ -273,8 +275,6 @@ class BaseLock(Scoped):
         if unknown := options.keys() - LockOptions.__annotations__.keys():
             choices = ", ".join(LockOptions.__annotations__)
             raise TypeError(f"unexpected keyword argument {min(unknown)!r}; the options are {choices}")
-        if permits is not None and not 1 <= permits <= 65_535:
-            raise InvalidRequestError(f"permits must be between 1 and 65535, got {permits}")
         names = tuple(names)
         for name in names:
             if not isinstance(name, str):

@@ -1,11 +1,13 @@
 """Adapts a function to run under a lock, for `Lock.__call__` and `AsyncLock.__call__`."""
 
+import asyncio
 import contextlib
 import functools
 import inspect
 import re
 import string
 from collections.abc import Callable
+from types import FrameType
 from typing import Any, ParamSpec, Protocol, TypeVar
 
 from ._annotations import hide_annotation, signature_of
@@ -19,6 +21,7 @@ P = ParamSpec("P")
 # The parameter that receives the hold.
 _HOLD = "hold"
 _GENERATOR_WORK = "a generator would run without the lock; use a `with` statement inside it"
+_TASK_WORK = "a task would run without the lock; use an `async with` statement inside the async function"
 # The first two are the public base classes of the results of `contextmanager` and `asynccontextmanager`.
 _MANAGERS = (
     contextlib.ContextDecorator,
@@ -97,30 +100,47 @@ class Decorated:
         return self._function(*bound.args, **bound.kwargs)
 
 
-def refuse_generator(function: Callable[..., object], result: T) -> T:
+def refuse_unfinished(function: Callable[..., object], result: T) -> T:
     """Return a function's result, unless the function's body would continue after the release.
 
-    Only the result shows this, because another decorator may run the generator to its end.
+    Only the result shows this, because another decorator may run a generator or a task to its end.
     """
-    if _is_unfinished(result) and _wraps_generator_function(function):
+    if isinstance(result, asyncio.Task) and not result.done() and _wraps_async_function(function):
+        result.cancel()
+        raise TypeError(_TASK_WORK)
+    frame = _generator_frame(result)
+    if frame and frame.f_code.co_name != "<genexpr>":
+        raise TypeError(_GENERATOR_WORK)
+    # An ordinary function may return a generator expression or a context manager after its work.
+    if (frame or isinstance(result, _MANAGERS)) and _is_or_wraps(function, _is_generator_function):
         raise TypeError(_GENERATOR_WORK)
     return result
 
 
-def _wraps_generator_function(function: Callable[..., object]) -> bool:
-    inner = inspect.unwrap(function, stop=_is_generator_function)
+def _is_or_wraps(function: Callable[..., object], matches: Callable[[object], bool]) -> bool:
+    inner = inspect.unwrap(function, stop=matches)
     if isinstance(inner, functools.partial):
-        return _wraps_generator_function(inner.func)
-    return _is_generator_function(inner) or _is_generator_function(inspect.unwrap(type(inner).__call__))
+        return _is_or_wraps(inner.func, matches)
+    return matches(inner) or matches(inspect.unwrap(type(inner).__call__))
+
+
+def _wraps_async_function(function: Callable[..., object]) -> bool:
+    """Whether a wrapper surrounds an `async def`. Without one, a returned task is not the function's body."""
+    if hasattr(function, "__wrapped__"):
+        return _is_or_wraps(function.__wrapped__, inspect.iscoroutinefunction)
+    if isinstance(function, functools.partial):
+        return _wraps_async_function(function.func)
+    return hasattr(type(function).__call__, "__wrapped__") and _wraps_async_function(type(function).__call__)
 
 
 def _is_generator_function(function: object) -> bool:
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
-def _is_unfinished(result: object) -> bool:
+def _generator_frame(result: object) -> FrameType | None:
+    """Return `None` unless the result is an unfinished generator."""
     if inspect.isgenerator(result):
-        return result.gi_frame is not None
+        return result.gi_frame
     if inspect.isasyncgen(result):
-        return result.ag_frame is not None
-    return isinstance(result, _MANAGERS)
+        return result.ag_frame
+    return None

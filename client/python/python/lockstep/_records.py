@@ -5,6 +5,7 @@ from datetime import datetime
 from typing import Any, Literal, TypeAlias, cast
 
 from . import _native
+from ._arguments import integer
 
 Mode: TypeAlias = Literal["exclusive", "shared", "semaphore"]
 EndReason: TypeAlias = Literal["released", "cancelled", "expired", "closed", "revoked", "max-hold"]
@@ -142,6 +143,7 @@ class Assignment:
 
     def owner(self, index: int) -> Held | None:
         """Return the owner of a partition, or `None` if it is unowned or does not exist."""
+        index = integer(index, "index")
         return build(self._owners.owner(index)) if 0 <= index < self.count else None
 
     def owner_of(self, key: bytes | str) -> Held | None:

@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, cast, overload
 
 from . import _native
+from ._arguments import valid_permits, valid_token
 from ._base import (
     RELEASE_TIMEOUT,
     STOP_TIMEOUT,
@@ -24,7 +25,7 @@ from ._base import (
     ending_block,
     seconds,
 )
-from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_generator
+from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_unfinished
 from ._errors import ClosedError, LockLostError
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
@@ -67,7 +68,7 @@ class Client(BaseClient):
 
     def semaphore(self, name: str, /, permits: int, **options: Unpack[LockOptions]) -> "Lock":
         """Describe a lock that up to `permits` clients can hold, each in its own slot."""
-        return Lock(self, (name,), permits, **options)
+        return Lock(self, (name,), valid_permits(permits), **options)
 
     def get(self, name: str) -> LockInfo:
         """Return a lock's holders and waiters."""
@@ -79,11 +80,11 @@ class Client(BaseClient):
 
     def check(self, name: str, token: int, session: str | None = None) -> TokenInfo:
         """Check whether a token is current. The session is optional only for exclusive locks."""
-        return block(self._client().check(name, token, session))
+        return block(self._client().check(name, valid_token(token), session))
 
     def revoke(self, name: str, token: int, session: str, *, force: bool = False) -> bool:
         """Ask a holder to release, or end its hold with `force`. Return whether the hold existed."""
-        return block(self._client().revoke(name, token, session, force))
+        return block(self._client().revoke(name, valid_token(token), session, force))
 
     def renew_lease(self, name: str, key: str, ttl: Duration) -> "Lease":
         """Extend the lease of `key` to `ttl` from now. Raises `LockLostError` if it has ended."""
@@ -125,7 +126,7 @@ def _finished(work: Callable[..., object], result: T) -> T:
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError(_ASYNC_WORK)
-    return refuse_generator(work, result)
+    return refuse_unfinished(work, result)
 
 
 class Lock(BaseLock):

@@ -17,8 +17,9 @@ from typing import Self
 
 import pytest
 
+from ._arguments import integer
 from ._async import AsyncClient
-from ._base import BaseClient, clients
+from ._base import BaseClient, Duration, clients, seconds
 from ._records import LockInfo
 from ._sync import Client
 from ._wait import block
@@ -40,6 +41,7 @@ class Server:
     """The address to pass to a client."""
 
     def __init__(self, binary: str | os.PathLike[str] | None = None, *, cells: int = 1) -> None:
+        cells = integer(cells, "cells")
         name = os.fspath(binary or os.environ.get("LOCKSTEP_BINARY") or "lockstep")
         if (program := shutil.which(name)) is None:
             raise FileNotFoundError(f"cannot run {name}; add it to PATH, or set LOCKSTEP_BINARY to its path")
@@ -115,14 +117,17 @@ class Server:
             if not hold.is_inherited():
                 block(hold.ending(timedelta(), not force), _NOTIFY_TIMEOUT)
 
-    def wait_for(self, name: str, *, holders: int = 1, waiters: int = 0, timeout: float = 10) -> LockInfo:
+    def wait_for(self, name: str, *, holders: int = 1, waiters: int = 0, timeout: Duration = 10) -> LockInfo:
         """Block until a lock has exactly these numbers of holders and waiters, or raise `TimeoutError`."""
-        deadline = time.monotonic() + timeout
+        holders = integer(holders, "holders")
+        waiters = integer(waiters, "waiters")
+        limit = seconds(timeout)
+        started_at = time.monotonic()
         while True:
             lock = self._client.get(name)
             if (lock.holder_count, lock.waiter_count) == (holders, waiters):
                 return lock
-            if time.monotonic() > deadline:
+            if limit is not None and time.monotonic() - started_at > limit:
                 raise TimeoutError(f"expected {name} to have {holders} holders and {waiters} waiters: {lock}")
             time.sleep(0.01)
 
