@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"lockstep/internal/clock"
 	"lockstep/internal/testhook"
 )
 
@@ -98,7 +99,10 @@ func (c *Client) warnOfOwnHold(waiting context.Context, name string) {
 // handOut returns a handle for the application. The client keeps no reference to it, so it can become garbage.
 func (l *Lock) handOut() *Lock {
 	handle := &Lock{l.lockState}
-	runtime.SetFinalizer(handle, (*Lock).warnIfHeld)
+	// A finalizer runs outside any bubble of testing/synctest, so using the lock's channels would crash the test.
+	if !clock.IsInBubble() {
+		runtime.SetFinalizer(handle, (*Lock).warnIfHeld)
+	}
 	return handle
 }
 

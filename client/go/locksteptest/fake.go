@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"lockstep"
+	"lockstep/internal/clock"
 	"lockstep/internal/testhook"
 )
 
@@ -20,6 +21,9 @@ import (
 //
 // Unlike a cluster, it keeps no queue: waiters are not counted, and are granted in any order. It ignores
 // [lockstep.Config.TTL], and its sessions never expire.
+//
+// With testing/synctest, create the fake and its clients inside the bubble. They then connect in memory, so other
+// processes cannot reach the fake.
 type Fake struct {
 	// Proxy is the address for [lockstep.Config] or LOCKSTEP_PROXY.
 	Proxy string
@@ -32,9 +36,13 @@ type Fake struct {
 // NewFake returns a fake whose locks are all free. It stops at the end of the test.
 func NewFake(t testing.TB) *Fake {
 	f := &Fake{table: table{clientIDs: map[string]string{}, ended: map[claimID]bool{}}}
-	listener := httptest.NewServer(http.HandlerFunc(f.serve))
-	t.Cleanup(listener.Close)
-	f.Proxy = listener.URL
+	server := httptest.NewUnstartedServer(http.HandlerFunc(f.serve))
+	if clock.IsInBubble() {
+		server.Listener = newPipeListener(server.Listener)
+	}
+	server.Start()
+	t.Cleanup(server.Close)
+	f.Proxy = server.URL
 	return f
 }
 

@@ -6,7 +6,10 @@ import (
 	"time"
 )
 
-var wallOffset atomic.Int64
+var (
+	wallOffset       atomic.Int64
+	processStartedAt = time.Now()
+)
 
 // An Instant is a time on both clocks.
 type Instant struct {
@@ -30,4 +33,10 @@ func (i Instant) Add(duration time.Duration) Instant {
 // Step moves the wall clock that [Now] reads. A forward step looks like a suspend.
 func Step(duration time.Duration) {
 	wallOffset.Add(int64(duration))
+}
+
+// IsInBubble reports whether the caller runs under testing/synctest, whose clock starts in the year 2000. The real
+// monotonic clock never goes back.
+func IsInBubble() bool {
+	return time.Now().Before(processStartedAt)
 }

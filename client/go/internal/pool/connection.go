@@ -15,6 +15,8 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
+
+	"lockstep/internal/testhook"
 )
 
 // streamsMax leaves room for probes and unconfirmed resets within the 100 streams that common load balancers allow.
@@ -53,7 +55,7 @@ func connect(ctx context.Context, l *lane) (*Connection, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	port := cmp.Or(a.proxy.url.Port(), a.proxy.url.Scheme)
-	tcp, err := raceConnect(ctx, net.JoinHostPort(a.ip, port))
+	tcp, err := openSocket(ctx, net.JoinHostPort(a.ip, port))
 	if err != nil {
 		return nil, err
 	}
@@ -67,6 +69,13 @@ func connect(ctx context.Context, l *lane) (*Connection, error) {
 	c.usedAt = time.Now()
 	c.markResponsive()
 	return c, nil
+}
+
+func openSocket(ctx context.Context, target string) (net.Conn, error) {
+	if dialFake := testhook.DialerOf(target); dialFake != nil {
+		return dialFake(ctx)
+	}
+	return raceConnect(ctx, target)
 }
 
 func (c *Connection) handshake(ctx context.Context) error {
