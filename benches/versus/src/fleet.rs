@@ -11,7 +11,7 @@ use lockstep_local::process::{Process, Signal, cpu_time};
 use lockstep_local::summary::median;
 use serde::Serialize;
 
-use crate::go::Clients;
+use crate::go::{CERTIFICATE_FLAGS, Clients};
 use crate::load::{OPEN_TIMEOUT, Servers};
 use crate::program::{self, Program};
 use crate::report::write_table;
@@ -151,7 +151,6 @@ struct Bench<'b> {
 impl Bench<'_> {
     fn measure_lockstep(&self) -> anyhow::Result<Round> {
         let nodes = Lockstep::start_with_tls(self.lockstep, self.data, NODES)?;
-        nodes.cluster.cert("certs", "client client");
         let (proxy, address) = nodes.cluster.start_proxy(&[]).context("starting the proxy")?;
         let mut command = Command::new(&self.fleet);
         command.current_dir(nodes.cluster.tls_file(""));
@@ -175,7 +174,7 @@ impl Bench<'_> {
         let count = self.options.clients;
         let phase = Duration::from_secs(self.options.seconds.into());
         let timeout = phase + OPEN_TIMEOUT;
-        command.args(["-ca=ca.crt", "-cert=client.crt", "-key=client.key"]).args([
+        command.args(CERTIFICATE_FLAGS).args([
             format!("-clients={count}"),
             format!("-ttl={TTL:?}"),
             format!("-rollout={phase:?}"),

@@ -1,6 +1,6 @@
 //! Measures a system through its Go library, with the program in `go/pairs`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,8 @@ use crate::load::{Measurement, OPEN_TIMEOUT, Sample, Servers, Totals, WARM_UP};
 use crate::workload::{TTL, Workload};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The flags of `go/internal/mtls`, for a program that runs in the directory of the certificates.
+pub(crate) const CERTIFICATE_FLAGS: [&str; 3] = ["-ca=ca.crt", "-cert=client.crt", "-key=client.key"];
 
 /// Servers that have a Go library.
 pub(crate) trait Target: Servers {
@@ -19,6 +21,9 @@ pub(crate) trait Target: Servers {
 
     /// Returns the address that the library connects to.
     fn endpoint(&self) -> String;
+
+    /// Returns the directory of the client's certificate, if the endpoint requires mutual TLS.
+    fn certs(&self) -> Option<PathBuf>;
 }
 
 /// Runs `workload` for `measured`, with a goroutine per client and a library client per connection.
@@ -36,6 +41,10 @@ pub(crate) fn drive<T: Target>(
         format!("-ttl={TTL:?}"),
         format!("-lifetime={:?}", OPEN_TIMEOUT + measured),
     ]);
+    if workload.uses_tls() {
+        let certs = servers.certs().expect("the servers were started with TLS");
+        command.current_dir(certs).arg("-tls").args(CERTIFICATE_FLAGS);
+    }
     command.args((0..workload.clients()).map(|client| workload.lock(client)));
     let mut clients = Clients::new(Process::spawn(command));
     ensure!(clients.read_line(OPEN_TIMEOUT)? == "ready", "the Go clients did not start");

@@ -33,13 +33,14 @@ use anyhow::{Context, ensure};
 use clap::{Parser, ValueEnum};
 use lockstep_local::cleanup;
 use serde::Serialize;
+use tempfile::TempDir;
 
 use crate::failover::Fault;
 use crate::load::{Measurement, drive};
 use crate::program::Program;
 use crate::report::{FailoverRow, Machine, Report, Row, SystemInfo, is_supported};
 use crate::system::System;
-use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd};
+use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd, Tls, issue_certificates};
 use crate::system::grpc::Grpc;
 use crate::system::lockstep::Lockstep;
 use crate::system::redis::Redis;
@@ -167,9 +168,16 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let go_pairs = needs_go.then(|| program::build_go("pairs")).transpose();
     let go_pairs =
         go_pairs.context("cannot measure the Go libraries (skip them with --without etcd-go,go)")?;
+    let etcd_certs = if loads.iter().any(|(workload, _)| workload.uses_tls()) {
+        let lockstep = program::find(System::Lockstep, arguments.lockstep.as_deref())?;
+        Some(issue_certificates(&lockstep.path, &data)?)
+    } else {
+        None
+    };
     let bench = Bench {
         programs,
         go_pairs,
+        etcd_certs,
         data,
         nodes: arguments.nodes.into(),
         etcd_election_ms: arguments.etcd_election_ms,
@@ -250,6 +258,8 @@ struct Bench {
     programs: HashMap<System, Program>,
     /// Built only if a measurement needs it.
     go_pairs: Option<PathBuf>,
+    /// Issued only if a workload uses TLS.
+    etcd_certs: Option<TempDir>,
     data: PathBuf,
     nodes: usize,
     etcd_election_ms: u64,
@@ -290,8 +300,16 @@ impl Bench {
                     drive(&Grpc::start(program, data, self.nodes)?, workload, measured, &mut update).await
                 }
                 System::EtcdGo => {
-                    let etcd = Etcd::start(program, data, self.nodes, self.etcd_election_ms).await?;
+                    let certs = self.etcd_certs.as_ref().filter(|_| workload.uses_tls());
+                    // Lockstep's nodes use TLS between them too.
+                    let tls = certs.map(|certs| Tls { certs: certs.path(), includes_peers: true });
+                    let etcd =
+                        Etcd::start_with(program, data, self.nodes, self.etcd_election_ms, tls).await?;
                     go::drive(go_pairs(), &etcd, workload, measured)
+                }
+                System::Go if workload.uses_tls() => {
+                    let nodes = Lockstep::start_with_tls(program, data, self.nodes)?;
+                    go::drive(go_pairs(), &Grpc::in_front_of(nodes)?, workload, measured)
                 }
                 System::Go => {
                     go::drive(go_pairs(), &Grpc::start(program, data, self.nodes)?, workload, measured)

@@ -15,6 +15,9 @@ use crate::workload::{Work, Workload};
 
 const NO_WAIT_QUEUE: &str =
     "Redis has no wait queue: clients must poll, so handoffs/s would only measure the polling rate.";
+const TRANSPORTS: &str = "Rows marked \"mutual TLS\" use it on every link, also between the servers, with the \
+    same kind of certificates for both systems and X25519 for their clients. All other rows use plaintext on \
+    every link.";
 /// The ratios to report, with their column headings.
 const RATIOS: [(System, System, &str); 4] = [
     (System::Lockstep, System::Etcd, "Default vs. etcd"),
@@ -77,6 +80,7 @@ pub(crate) struct Row {
     title: &'static str,
     clients: u32,
     connections: u32,
+    mutual_tls: bool,
     /// One per system, in order.
     pub(crate) cells: Vec<Cell>,
     /// Lockstep's median divided by another system's.
@@ -95,6 +99,8 @@ pub(crate) struct Cell {
     server_cpus: Option<f64>,
     /// CPU time of the busiest server process per write, or per keep-alive (median of the rounds).
     busiest_cpu_us: Option<f64>,
+    /// CPU time of the clients and all servers per pair (median of the rounds). `None` for keep-alives.
+    pair_cpu_us: Option<f64>,
     pub(crate) rounds: Vec<Measurement>,
     /// Errors of failed rounds.
     pub(crate) failures: Vec<String>,
@@ -115,6 +121,7 @@ impl Row {
             client_cpus: None,
             server_cpus: None,
             busiest_cpu_us: None,
+            pair_cpu_us: None,
             rounds: Vec::new(),
             failures: Vec::new(),
         };
@@ -123,6 +130,7 @@ impl Row {
             title: workload.title(),
             clients: workload.clients(),
             connections: workload.connections(),
+            mutual_tls: workload.uses_tls(),
             cells: systems.map(cell).collect(),
             ratios: Vec::new(),
         }
@@ -145,6 +153,7 @@ impl Row {
         cell.client_cpus = median(&|measurement| measurement.clients_cpu_seconds / measurement.seconds);
         cell.server_cpus = median(&|measurement| measurement.servers_cpu_seconds / measurement.seconds);
         cell.busiest_cpu_us = median(&|measurement| busiest_cpu_us(self.workload, measurement));
+        cell.pair_cpu_us = median(&pair_cpu_us).filter(|_| self.workload.work() != Work::KeepAlives);
         let ratio = |(of, to, _)| Some(Ratio { of, to, ratio: self.median(of)? / self.median(to)? });
         self.ratios = RATIOS.into_iter().filter_map(ratio).collect();
     }
@@ -196,6 +205,11 @@ fn busiest_cpu_us(workload: Workload, measurement: &Measurement) -> f64 {
     1e6 * measurement.busiest_cpu_seconds / (measurement.count as f64 * f64::from(workload.requests()))
 }
 
+#[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
+fn pair_cpu_us(measurement: &Measurement) -> f64 {
+    1e6 * (measurement.clients_cpu_seconds + measurement.servers_cpu_seconds) / measurement.count as f64
+}
+
 /// Returns a round's result in the workload's unit.
 #[allow(clippy::cast_precision_loss, reason = "rates are approximate")]
 fn score(workload: Workload, measurement: &Measurement) -> f64 {
@@ -210,6 +224,9 @@ fn score(workload: Workload, measurement: &Measurement) -> f64 {
 }
 
 pub(crate) fn is_supported(workload: Workload, system: System) -> bool {
+    if workload.uses_tls() {
+        return system.uses_go();
+    }
     match workload.work() {
         Work::Pairs => true,
         Work::Handoffs => system != System::Redis,
@@ -264,6 +281,9 @@ impl fmt::Display for Report {
             self.write_throughput(f)?;
             self.write_costs(f, "Busiest process, CPU per write", |cell| {
                 Some(format!("{} µs", rounded(cell.busiest_cpu_us?)))
+            })?;
+            self.write_costs(f, "Clients and servers, CPU per pair", |cell| {
+                Some(format!("{} µs", rounded(cell.pair_cpu_us?)))
             })?;
         }
         if !self.failovers.is_empty() {
@@ -348,7 +368,7 @@ impl Report {
                 for failure in &cell.failures {
                     note(f, &format!("{about}: round FAILED: {failure}"))?;
                 }
-                if cell.system == System::Redis && !is_supported(row.workload, cell.system) {
+                if cell.system == System::Redis && row.workload == Workload::Handoffs {
                     note(f, NO_WAIT_QUEUE)?;
                 }
             }
@@ -377,6 +397,7 @@ impl Report {
                     "Rates and CPU times are medians of {rounds} x {seconds} s; ± is the largest deviation."
                 ),
             )?;
+            note(f, TRANSPORTS)?;
         }
         for info in &self.systems {
             note(f, &format!("{} {}: {}.", info.system.title(), info.version, info.usage))?;
@@ -496,6 +517,8 @@ mod tests {
         let text = report(Workload::One, [(2_000, 9_000), (9_000, 5_000), (2_200, 4_400)]).to_string();
         assert_eq!(values(&text, "1 client, pairs/s"), ["1,100 ±309%", "2,500 ±80%", "2.3x"]);
         assert_eq!(values(&text, "1 client"), ["114 µs", "25 µs"], "a pair is two writes");
+        let (_, per_pair) = text.split_once("CPU per pair").expect(&text);
+        assert_eq!(values(per_pair, "1 client"), ["682 µs", "200 µs"]);
         assert!(text.contains("0.25 + 0.50") && text.contains("one scheduler group"), "{text}");
     }
 

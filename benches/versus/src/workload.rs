@@ -29,6 +29,14 @@ pub(crate) enum Workload {
     Handoffs,
     /// 10,000 idle clients on 10 connections, each sending one keep-alive per second
     KeepAlives,
+    /// Go only: `one` with mutual TLS
+    OneTls,
+    /// Go only: 64 callers share one library client with mutual TLS, one lock each
+    SharedTls,
+    /// Go only: 1,024 callers share one library client with mutual TLS, one lock each
+    ManyTls,
+    /// Go only: 100 callers share one library client with mutual TLS, and contend for one lock
+    HandoffsTls,
 }
 
 /// The operation that each client repeats.
@@ -46,17 +54,18 @@ impl Workload {
     pub(crate) fn work(self) -> Work {
         match self {
             Workload::One | Workload::Shared | Workload::Own | Workload::Many => Work::Pairs,
-            Workload::Handoffs => Work::Handoffs,
+            Workload::OneTls | Workload::SharedTls | Workload::ManyTls => Work::Pairs,
+            Workload::Handoffs | Workload::HandoffsTls => Work::Handoffs,
             Workload::KeepAlives => Work::KeepAlives,
         }
     }
 
     pub(crate) fn clients(self) -> u32 {
         match self {
-            Workload::One => 1,
-            Workload::Shared | Workload::Own => 64,
-            Workload::Many => 1_024,
-            Workload::Handoffs => 100,
+            Workload::One | Workload::OneTls => 1,
+            Workload::Shared | Workload::Own | Workload::SharedTls => 64,
+            Workload::Many | Workload::ManyTls => 1_024,
+            Workload::Handoffs | Workload::HandoffsTls => 100,
             Workload::KeepAlives => 10_000,
         }
     }
@@ -66,7 +75,13 @@ impl Workload {
             Workload::One => 1,
             Workload::Own => 64,
             Workload::Shared | Workload::Many | Workload::Handoffs | Workload::KeepAlives => 10,
+            Workload::OneTls | Workload::SharedTls | Workload::ManyTls | Workload::HandoffsTls => 1,
         }
+    }
+
+    /// Whether all links use mutual TLS, including those between servers. Otherwise none does.
+    pub(crate) fn uses_tls(self) -> bool {
+        matches!(self, Workload::OneTls | Workload::SharedTls | Workload::ManyTls | Workload::HandoffsTls)
     }
 
     /// Returns the number of writes, or of keep-alives, in one counted operation.
@@ -94,6 +109,10 @@ impl Workload {
             Workload::Many => "1,024 clients",
             Workload::Handoffs => "100 clients on one lock",
             Workload::KeepAlives => "10,000 idle clients",
+            Workload::OneTls => "1 caller, mutual TLS",
+            Workload::SharedTls => "64 callers on one client, mutual TLS",
+            Workload::ManyTls => "1,024 callers on one client, mutual TLS",
+            Workload::HandoffsTls => "100 callers on one client and one lock, mutual TLS",
         }
     }
 
@@ -112,12 +131,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_handoff_workload_shares_a_lock() {
+    fn only_the_handoff_workloads_share_a_lock() {
         for workload in Workload::value_variants() {
             let mut locks: Vec<_> = (0..workload.clients()).map(|client| workload.lock(client)).collect();
             locks.sort();
             locks.dedup();
-            let expected = if *workload == Workload::Handoffs { 1 } else { workload.clients() as usize };
+            let is_contended = matches!(workload, Workload::Handoffs | Workload::HandoffsTls);
+            let expected = if is_contended { 1 } else { workload.clients() as usize };
             assert_eq!(locks.len(), expected, "{workload:?}");
         }
     }

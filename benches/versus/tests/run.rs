@@ -69,6 +69,22 @@ fn measures_throughput_and_cpu_of_all_systems() {
 }
 
 #[test]
+fn measures_go_libraries_on_one_client_with_mutual_tls() {
+    let report = report(
+        "--nodes 3 --seconds 1 --rounds 1 --failovers 0 --without etcd,lockstep,direct,grpc \
+         --only shared,shared-tls",
+    );
+    let rows = &report["workloads"];
+    assert!(rows[0]["connections"] == 10 && rows[0]["mutual_tls"] == false, "{report:#}");
+    assert!(rows[1]["connections"] == 1 && rows[1]["mutual_tls"] == true, "{report:#}");
+    let is_measured = |cell: &&Value| cell["pair_cpu_us"].as_f64() > Some(0.0);
+    let measured: Vec<&Value> = cells(rows).into_iter().filter(is_measured).collect();
+    let systems: Vec<&Value> = measured.iter().map(|cell| &cell["system"]).collect();
+    assert_eq!(systems, ["redis", "etcd-go", "go", "etcd-go", "go"], "{report:#}");
+    assert!(measured.iter().all(|cell| cell["rounds"][0]["errors"] == 0), "{report:#}");
+}
+
+#[test]
 fn measures_failover_of_replicated_systems() {
     let report = report("--rounds 0 --failovers 1");
     let cells = cells(&report["failovers"]);

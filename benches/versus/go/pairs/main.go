@@ -6,6 +6,7 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -19,6 +20,7 @@ import (
 	etcd "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"lockstep"
+	"versus/internal/mtls"
 )
 
 const retryDelay = 100 * time.Millisecond
@@ -27,6 +29,7 @@ var (
 	library  = flag.String("library", "", "etcd or lockstep")
 	endpoint = flag.String("endpoint", "", "the address of an etcd member or of a Lockstep proxy")
 	clients  = flag.Int("clients", 1, "the number of library clients that the goroutines share")
+	useTLS   = flag.Bool("tls", false, "use mutual TLS, with -ca, -cert and -key")
 	ttl      = flag.Duration("ttl", 30*time.Second, "the TTL of sessions")
 	lifetime = flag.Duration("lifetime", time.Minute, "the time after which this program exits")
 )
@@ -37,8 +40,8 @@ type pair func(context.Context) error
 // A client prepares the pair for a lock.
 type client func(name string) (pair, error)
 
-func connectEtcd() (client, error) {
-	api, err := etcd.New(etcd.Config{Endpoints: []string{*endpoint}})
+func connectEtcd(config *tls.Config) (client, error) {
+	api, err := etcd.New(etcd.Config{Endpoints: []string{*endpoint}, TLS: config})
 	if err != nil {
 		return nil, err
 	}
@@ -58,8 +61,8 @@ func connectEtcd() (client, error) {
 	}, nil
 }
 
-func connectLockstep() (client, error) {
-	api, err := lockstep.New(lockstep.Config{Proxies: []string{*endpoint}, TTL: *ttl, IgnoreEnvironment: true})
+func connectLockstep(config *tls.Config) (client, error) {
+	api, err := lockstep.New(lockstep.Config{Proxies: []string{*endpoint}, TTL: *ttl, TLS: config, IgnoreEnvironment: true})
 	if err != nil {
 		return nil, err
 	}
@@ -94,14 +97,26 @@ func (t *totals) print() error {
 	return json.NewEncoder(os.Stdout).Encode(t)
 }
 
+// loadTLS returns nil for plaintext.
+func loadTLS() (*tls.Config, error) {
+	if !*useTLS {
+		return nil, nil
+	}
+	return mtls.Load()
+}
+
 func preparePairs() ([]pair, error) {
-	connect := map[string]func() (client, error){"etcd": connectEtcd, "lockstep": connectLockstep}[*library]
+	connect := map[string]func(*tls.Config) (client, error){"etcd": connectEtcd, "lockstep": connectLockstep}[*library]
 	if connect == nil || *clients < 1 {
 		return nil, fmt.Errorf("-library must be etcd or lockstep, and -clients at least 1")
 	}
+	config, err := loadTLS()
+	if err != nil {
+		return nil, err
+	}
 	var shared []client
 	for range *clients {
-		connected, err := connect()
+		connected, err := connect(config)
 		if err != nil {
 			return nil, err
 		}

@@ -11,6 +11,7 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use super::{DELAY, Options, Outcome, TTL, WINDOW};
+use crate::go::CERTIFICATE_FLAGS;
 use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd, Tls, issue_certificates};
 
 /// As many as the load generator starts for Lockstep.
@@ -112,18 +113,15 @@ impl<'b> Bench<'b> {
             etcd.tls_urls.join(",")
         };
         let mut command = Command::new(&self.etcd_storm);
-        command
-            .current_dir(&self.directory)
-            .args(["-ca=ca.crt", "-cert=client.crt", "-key=client.key"])
-            .args([
-                format!("-endpoints={endpoints}"),
-                format!("-clients={clients}"),
-                format!("-ttl={TTL:?}"),
-                format!("-delay={DELAY:?}"),
-                format!("-window={WINDOW:?}"),
-                format!("-duration={:?}", self.options.duration()),
-                format!("-control={}", connections == Connections::Kept),
-            ]);
+        command.current_dir(&self.directory).args(CERTIFICATE_FLAGS).args([
+            format!("-endpoints={endpoints}"),
+            format!("-clients={clients}"),
+            format!("-ttl={TTL:?}"),
+            format!("-delay={DELAY:?}"),
+            format!("-window={WINDOW:?}"),
+            format!("-duration={:?}", self.options.duration()),
+            format!("-control={}", connections == Connections::Kept),
+        ]);
         let mut fleet = Process::spawn(command);
         let deadline = Instant::now() + CLIENTS_TIMEOUT;
         while !fleet.stdout().starts_with("ready") {

@@ -7,7 +7,7 @@
 //! flags that etcd 3.4 to 3.7 share.
 
 use std::collections::{HashMap, VecDeque};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -52,6 +52,7 @@ pub(crate) struct Etcd {
     urls: Vec<String>,
     /// Their client URLs with mutual TLS. Empty without certificates.
     pub(crate) tls_urls: Vec<String>,
+    certs: Option<PathBuf>,
     /// The index of the first leader.
     pub(crate) leader: usize,
     heartbeat_ms: u64,
@@ -112,7 +113,8 @@ impl Etcd {
         };
         let mut members: Vec<Process> = (0..count).map(start).collect();
         let leader = wait_until_ready(System::Etcd, &mut members, async || leader_of(&urls).await).await?;
-        Ok(Etcd { members, urls, tls_urls, leader, heartbeat_ms, _directory: directory })
+        let certs = tls.map(|tls| tls.certs.to_owned());
+        Ok(Etcd { members, urls, tls_urls, certs, leader, heartbeat_ms, _directory: directory })
     }
 }
 
@@ -216,7 +218,12 @@ impl go::Target for Etcd {
     const LIBRARY: &str = "etcd";
 
     fn endpoint(&self) -> String {
-        self.urls[self.leader].clone()
+        let urls = if self.certs.is_some() { &self.tls_urls } else { &self.urls };
+        urls[self.leader].clone()
+    }
+
+    fn certs(&self) -> Option<PathBuf> {
+        self.certs.clone()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -37,7 +37,11 @@ pub(crate) struct Grpc {
 
 impl Grpc {
     pub(crate) fn start(program: &Path, parent_dir: &Path, nodes: usize) -> anyhow::Result<Grpc> {
-        let nodes = Lockstep::start(super::System::Grpc, program, parent_dir, nodes)?;
+        Grpc::in_front_of(Lockstep::start(super::System::Grpc, program, parent_dir, nodes)?)
+    }
+
+    /// Starts the proxy, which requires mutual TLS if the nodes do.
+    pub(crate) fn in_front_of(nodes: Lockstep) -> anyhow::Result<Grpc> {
         let (proxy, address) = nodes.cluster.start_proxy(&[]).context("starting the proxy")?;
         Ok(Grpc { proxy, address, nodes })
     }
@@ -48,6 +52,11 @@ impl go::Target for Grpc {
 
     fn endpoint(&self) -> String {
         self.address.to_string()
+    }
+
+    fn certs(&self) -> Option<PathBuf> {
+        let cluster = &self.nodes.cluster;
+        cluster.tls.is_some().then(|| cluster.tls_file(""))
     }
 }
 

@@ -49,7 +49,7 @@ impl Lockstep {
         Ok(Lockstep::launch(system, Lockstep::format(program, parent_dir, nodes)?))
     }
 
-    /// Like [`Lockstep::start`], with mutual TLS on all ports.
+    /// Like [`Lockstep::start`], with mutual TLS on all ports. Also issues the certificate `client`.
     pub(crate) fn start_with_tls(
         program: &Path,
         parent_dir: &Path,
@@ -57,6 +57,7 @@ impl Lockstep {
     ) -> anyhow::Result<Lockstep> {
         let mut cluster = Lockstep::format(program, parent_dir, nodes)?;
         cluster.enable_tls("");
+        cluster.cert("certs", "client client");
         Ok(Lockstep::launch(System::Lockstep, cluster))
     }
 
