@@ -41,6 +41,8 @@ pub enum Sender {
     Lease,
     /// A proxy. All callers share its connection, and they retry by themselves.
     Relay,
+    /// A proxy, for one call of a batch. Backing off after a refusal would delay the batch's other results.
+    Batch,
 }
 
 /// What a call does to the cell.
@@ -205,6 +207,9 @@ impl Attempts {
     }
 
     fn on_refused(&mut self, status: Status, now: Time) -> Decision {
+        if self.sender == Sender::Batch {
+            return self.conclude(status);
+        }
         if self.sender == Sender::Relay {
             let retries_max = match status {
                 Status::Overloaded => RELAY_OVERLOADED_RETRIES_MAX,

@@ -269,6 +269,70 @@ pub struct ReleaseResponse {
     #[prost(bool, tag = "1")]
     pub released: bool,
 }
+/// The request of `AcquireBatch`. Like any request, it has at most 16 KiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AcquireBatchRequest {
+    /// Required. 1 to 64 calls with the same `session`, in increasing order of `request_id`.
+    #[prost(message, repeated, tag = "1")]
+    pub calls: ::prost::alloc::vec::Vec<AcquireRequest>,
+}
+/// The reply of `AcquireBatch`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AcquireBatchResponse {
+    /// One result per call, in the order of the calls.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<AcquireResult>,
+}
+/// The result of one call of an `AcquireBatch`. Exactly one field is set.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcquireResult {
+    /// The call's reply. The caller holds the lock only if its outcome is `OUTCOME_GRANTED`.
+    #[prost(message, optional, tag = "1")]
+    pub reply: ::core::option::Option<AcquireResponse>,
+    /// The call's error.
+    #[prost(message, optional, tag = "2")]
+    pub error: ::core::option::Option<CallError>,
+}
+/// The request of `ReleaseBatch`. Like any request, it has at most 16 KiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReleaseBatchRequest {
+    /// Required. 1 to 64 calls with the same `session`. Each needs its `request_id`, and those must increase.
+    #[prost(message, repeated, tag = "1")]
+    pub calls: ::prost::alloc::vec::Vec<ReleaseRequest>,
+}
+/// The reply of `ReleaseBatch`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReleaseBatchResponse {
+    /// One result per call, in the order of the calls.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<ReleaseResult>,
+}
+/// The result of one call of a `ReleaseBatch`. Exactly one field is set.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReleaseResult {
+    /// The call's reply.
+    #[prost(message, optional, tag = "1")]
+    pub reply: ::core::option::Option<ReleaseResponse>,
+    /// The call's error.
+    #[prost(message, optional, tag = "2")]
+    pub error: ::core::option::Option<CallError>,
+}
+/// The error of one call of a batch. It means the same as the error of a call that is sent alone.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallError {
+    /// The reason, such as `SESSION_EXPIRED`.
+    #[prost(string, tag = "1")]
+    pub reason: ::prost::alloc::string::String,
+    /// A description for people.
+    #[prost(string, tag = "2")]
+    pub detail: ::prost::alloc::string::String,
+    /// The HTTP status that belongs to the reason.
+    #[prost(uint32, tag = "3")]
+    pub status: u32,
+    /// Set if it is safe to repeat the call, after this delay.
+    #[prost(uint32, optional, tag = "4")]
+    pub retry_after_ms: ::core::option::Option<u32>,
+}
 /// The request of `Cancel`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelRequest {
@@ -698,8 +762,8 @@ pub enum Outcome {
     Unspecified = 0,
     /// The caller holds the lock.
     Granted = 1,
-    /// The call has waited for 10 s, or the proxy is shutting down. The request is still queued, and can be granted at any
-    /// time. Repeat it, or abandon it with `Cancel` or `ReleaseLease`.
+    /// The call has waited for 10 s, is part of a batch, or the proxy is shutting down. The request is still queued, and can
+    /// be granted at any time. Repeat it, or abandon it with `Cancel` or `ReleaseLease`.
     Queued = 2,
     /// The lock was not granted within `wait_ms`.
     TimedOut = 3,
@@ -1064,6 +1128,63 @@ pub mod lock_service_client {
                 .insert(GrpcMethod::new("lockstep.v1.LockService", "Release"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes several `Acquire` calls of one session, at a lower cost than one request each. The batch is not atomic: each
+        /// call has its own permission, quota and result.
+        ///
+        /// No call waits for a lock. A call that enters a queue gets `OUTCOME_QUEUED` at once, and keeps its position. Repeat
+        /// it with `Acquire`, or abandon it with `Cancel`. The proxy also returns `OVERLOADED` and `MOVING` without retrying.
+        ///
+        /// If the batch itself fails, its error applies to every call. After a timeout or an error without a reason, any of
+        /// the calls may have executed, so repeat each with the same request id.
+        pub async fn acquire_batch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcquireBatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcquireBatchResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/lockstep.v1.LockService/AcquireBatch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("lockstep.v1.LockService", "AcquireBatch"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes several `Release` calls of one session. Each has its own result, as in `AcquireBatch`.
+        pub async fn release_batch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReleaseBatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReleaseBatchResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Codec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/lockstep.v1.LockService/ReleaseBatch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("lockstep.v1.LockService", "ReleaseBatch"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Abandons an acquire, whether it is queued, granted or still in transit. After success it neither holds nor waits.
         pub async fn cancel(
             &mut self,
@@ -1384,6 +1505,29 @@ pub mod lock_service_server {
             &self,
             request: tonic::Request<super::ReleaseRequest>,
         ) -> std::result::Result<tonic::Response<super::ReleaseResponse>, tonic::Status>;
+        /// Makes several `Acquire` calls of one session, at a lower cost than one request each. The batch is not atomic: each
+        /// call has its own permission, quota and result.
+        ///
+        /// No call waits for a lock. A call that enters a queue gets `OUTCOME_QUEUED` at once, and keeps its position. Repeat
+        /// it with `Acquire`, or abandon it with `Cancel`. The proxy also returns `OVERLOADED` and `MOVING` without retrying.
+        ///
+        /// If the batch itself fails, its error applies to every call. After a timeout or an error without a reason, any of
+        /// the calls may have executed, so repeat each with the same request id.
+        async fn acquire_batch(
+            &self,
+            request: tonic::Request<super::AcquireBatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcquireBatchResponse>,
+            tonic::Status,
+        >;
+        /// Makes several `Release` calls of one session. Each has its own result, as in `AcquireBatch`.
+        async fn release_batch(
+            &self,
+            request: tonic::Request<super::ReleaseBatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReleaseBatchResponse>,
+            tonic::Status,
+        >;
         /// Abandons an acquire, whether it is queued, granted or still in transit. After success it neither holds nor waits.
         async fn cancel(
             &self,
@@ -1864,6 +2008,96 @@ pub mod lock_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReleaseSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/lockstep.v1.LockService/AcquireBatch" => {
+                    #[allow(non_camel_case_types)]
+                    struct AcquireBatchSvc<T: LockService>(pub Arc<T>);
+                    impl<
+                        T: LockService,
+                    > tonic::server::UnaryService<super::AcquireBatchRequest>
+                    for AcquireBatchSvc<T> {
+                        type Response = super::AcquireBatchResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcquireBatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LockService>::acquire_batch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AcquireBatchSvc(inner);
+                        let codec = crate::codec::Codec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/lockstep.v1.LockService/ReleaseBatch" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReleaseBatchSvc<T: LockService>(pub Arc<T>);
+                    impl<
+                        T: LockService,
+                    > tonic::server::UnaryService<super::ReleaseBatchRequest>
+                    for ReleaseBatchSvc<T> {
+                        type Response = super::ReleaseBatchResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReleaseBatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LockService>::release_batch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReleaseBatchSvc(inner);
                         let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

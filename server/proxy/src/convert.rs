@@ -79,9 +79,9 @@ pub(crate) fn acquired(acquired: Acquired) -> Result<v1::AcquireResponse, Proble
             ..Default::default()
         },
         Acquired::Queued { position } => {
-            let detail = "still queued, because one call waits for at most 10 s. Repeat the same request to \
-                keep waiting. To give up, call `cancel`, or `release-lease` for a lease; \
-                otherwise the lock can still be granted";
+            let detail = "still queued, because one call waits for at most 10 s, and not at all in a batch. \
+                Repeat the same request to keep waiting. To give up, call `cancel`, or `release-lease` for a \
+                lease; otherwise the lock can still be granted";
             v1::AcquireResponse { position, ..explained(Outcome::Queued, detail) }
         }
         Acquired::TimedOut { grace_left_ms: 0 } => {

@@ -4,6 +4,7 @@
 //! [`lockstep_relay`], where the simulator runs them. The proto file is the one definition of the API:
 //! the JSON mapping and the OpenAPI document are derived from its descriptors.
 
+mod batch;
 mod budget;
 mod codec;
 mod concurrency;

@@ -105,7 +105,7 @@ impl Pool {
 pub(crate) const HTTP1_BYTES: usize = 32 * 1024;
 /// An idle one has about 39 KiB resident after its first request, and 43 KiB after many.
 pub(crate) const HTTP2_BYTES: usize = 48 * 1024;
-/// A request, without its headers, its body and a large response.
+/// A request or one call of a batch, without its headers, its body and a large response.
 pub(crate) const REQUEST_BYTES: usize = 5 * 1024;
 pub(crate) const STREAM_BYTES: usize = 2 * REQUEST_BYTES;
 /// Reflection has a task of its own, and a queue of large replies.
@@ -132,7 +132,7 @@ pub(crate) const ALLOWANCE_BYTES: usize = 16 * 1024;
 pub(crate) const TURN_BYTES: usize = 4 * 1024;
 /// The system calls of a turn.
 pub(crate) const TURN_WORK: usize = 256;
-/// A request, apart from its bytes.
+/// A request or one call of a batch, apart from its bytes.
 pub(crate) const REQUEST_WORK: usize = 256;
 /// A read whose response may be large. Its real cost is known only when the cell has replied, and by then a
 /// pass could have started hundreds.
@@ -175,8 +175,10 @@ pub(crate) const SHUTDOWN_LINGER: Duration = Duration::from_secs(1);
 
 // Requests.
 
-/// Limits a request body, or one message of a stream. Every valid request fits, even if fully escaped.
+/// Limits a request body, or one message of a stream. Every valid call fits, even if fully escaped.
 pub(crate) const BODY_BYTES_MAX: usize = 16 * 1024;
+/// Limits a batch. A cell remembers as many skipped request ids, so one batch can overtake another.
+pub(crate) const BATCH_CALLS_MAX: usize = 64;
 /// How much of an oversized body to discard. Closing with unread input could hide the response.
 pub(crate) const DISCARD_BYTES_MAX: usize = 4 << 20;
 /// Also ensures that a delayed request is not executed long after its caller has given up.

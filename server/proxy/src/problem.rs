@@ -13,6 +13,7 @@ use tonic::Code;
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::limits::MEMORY_SETTING;
+use crate::v1;
 
 /// The suggested delay if the cell gave none.
 const RETRY_AFTER_MS: u32 = 100;
@@ -130,6 +131,17 @@ impl From<Problem> for tonic::Status {
             details.set_retry_info(Some(Duration::from_millis(delay.into())));
         }
         tonic::Status::with_error_details(problem.code, problem.detail, details)
+    }
+}
+
+impl From<Problem> for v1::CallError {
+    fn from(problem: Problem) -> v1::CallError {
+        v1::CallError {
+            reason: problem.reason.to_owned(),
+            detail: problem.detail,
+            status: problem.http.as_u16().into(),
+            retry_after_ms: problem.retry_after_ms,
+        }
     }
 }
 

@@ -59,6 +59,8 @@ enum Shape {
     /// The response is small, or shared.
     Small,
     Large,
+    /// Each of the request's calls is charged for its own result, which may be an error.
+    Batch,
     /// The response is a stream.
     Stream,
     /// The request is a stream too, and so cannot be read in advance.
@@ -135,6 +137,8 @@ fn classify(method: &str) -> (Purpose, Shape) {
     match method {
         "OpenSession" => (Purpose::OPEN, Shape::Small),
         "Acquire" | "AcquireLease" | "SetValue" => (Purpose::ACQUIRE, Shape::Small),
+        "AcquireBatch" => (Purpose::ACQUIRE, Shape::Batch),
+        "ReleaseBatch" => (Purpose::KEEP_ALIVE, Shape::Batch),
         "CheckToken" => (Purpose::READ, Shape::Small),
         "GetLock" | "GetSession" | "ListLocks" => (Purpose::READ, Shape::Large),
         "Watch" => (Purpose::READ, Shape::Stream),
@@ -187,7 +191,7 @@ impl Route {
         let base = match (&self.target, self.shape) {
             (Target::Standard(_), Shape::Duplex) => REFLECTION_BYTES,
             (_, Shape::Stream | Shape::Duplex) => STREAM_BYTES,
-            (_, Shape::Small | Shape::Large) => REQUEST_BYTES,
+            (_, Shape::Small | Shape::Large | Shape::Batch) => REQUEST_BYTES,
         };
         base + uri + headers.sum::<usize>()
     }
@@ -259,10 +263,10 @@ pub(crate) fn respond(
         let is_success = result.as_ref().is_ok_and(|it| {
             !it.headers().contains_key("grpc-status") && it.status() != StatusCode::METHOD_NOT_ALLOWED
         });
-        // A keep-alive stream starts without asking a cell.
+        // A keep-alive stream starts without asking a cell, and a batch succeeds even if all its calls fail.
         if is_success
             && matches!(route.target, Target::Grpc | Target::Json(_))
-            && route.shape != Shape::Duplex
+            && !matches!(route.shape, Shape::Duplex | Shape::Batch)
         {
             connection.verify(&permit);
         }

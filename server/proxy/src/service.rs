@@ -91,20 +91,21 @@ impl Api {
     }
 
     async fn acquire(&self, request: v1::AcquireRequest) -> Result<v1::AcquireResponse> {
-        let v1::AcquireRequest { session, name, request_id, mode, permits, wait_ms, value, options } =
-            request;
-        let lock = convert::lock_request(name, convert::mode(mode, permits)?, wait_ms, options, value);
-        let acquired = self.upstream().acquire(&self.caller, &session.parse()?, RequestId(request_id), lock);
-        convert::acquired(acquired.await?)
+        self.call(request).await
     }
 
     async fn release(&self, request: v1::ReleaseRequest) -> Result<v1::ReleaseResponse> {
-        let session = request.session.parse()?;
-        let token = FencingToken(request.token);
-        let acquire_id = (request.request_id != 0).then_some(RequestId(request.request_id));
-        let released =
-            self.upstream().release(&self.caller, &session, &request.name, token, acquire_id).await?;
-        Ok(v1::ReleaseResponse { released })
+        self.call(request).await
+    }
+
+    async fn acquire_batch(&self, request: v1::AcquireBatchRequest) -> Result<v1::AcquireBatchResponse> {
+        let results = self.call_batch(request.calls, |reply, error| v1::AcquireResult { reply, error });
+        Ok(v1::AcquireBatchResponse { results: results.await? })
+    }
+
+    async fn release_batch(&self, request: v1::ReleaseBatchRequest) -> Result<v1::ReleaseBatchResponse> {
+        let results = self.call_batch(request.calls, |reply, error| v1::ReleaseResult { reply, error });
+        Ok(v1::ReleaseBatchResponse { results: results.await? })
     }
 
     async fn cancel(&self, request: v1::CancelRequest) -> Result<v1::CancelResponse> {
@@ -296,6 +297,8 @@ expose! {
     CloseSession close_session(CloseSessionRequest) -> CloseSessionResponse;
     Acquire acquire(AcquireRequest) -> AcquireResponse;
     Release release(ReleaseRequest) -> ReleaseResponse;
+    AcquireBatch acquire_batch(AcquireBatchRequest) -> AcquireBatchResponse;
+    ReleaseBatch release_batch(ReleaseBatchRequest) -> ReleaseBatchResponse;
     Cancel cancel(CancelRequest) -> CancelResponse;
     SetValue set_value(SetValueRequest) -> SetValueResponse;
     AcquireLease acquire_lease(AcquireLeaseRequest) -> AcquireLeaseResponse;

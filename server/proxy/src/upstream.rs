@@ -14,8 +14,8 @@ use lockstep_client::internal::{Host, current_host, is_endpoint};
 use lockstep_client::{Credentials, LockInfo, Tls};
 use lockstep_client_core::{CallId, SessionInfo};
 use lockstep_relay::{
-    Acquired, Caller, Checked, Closed, Cursor, Error, LeaseKey, LeaseRelease, LeaseRenewal, LockPage,
-    LockRequest, Opened, Operation, Relay, RelayConfig, Renewed, Response, SessionHandle, Stats,
+    Acquired, Caller, Checked, Closed, Cursor, Delivery, Error, LeaseKey, LeaseRelease, LeaseRenewal,
+    LockPage, LockRequest, Opened, Operation, Relay, RelayConfig, Renewed, Response, SessionHandle, Stats,
 };
 use lockstep_wire::{FencingToken, Nonce, RequestId, SessionName, Status};
 use tokio::sync::{mpsc, oneshot};
@@ -68,6 +68,7 @@ pub struct Upstream {
     commands: mpsc::UnboundedSender<Command>,
     last_call: Arc<AtomicU64>,
     stats: Arc<Mutex<Stats>>,
+    delivery: Delivery,
 }
 
 /// Builds the function that extracts one kind of response.
@@ -109,7 +110,12 @@ impl Upstream {
         credentials.tls = config.tls;
         let driver = Driver::new(Arc::clone(&host), credentials, core, Arc::clone(&stats));
         host.runtime().spawn(driver.run(inbox));
-        Upstream { commands, last_call: Arc::default(), stats }
+        Upstream { commands, last_call: Arc::default(), stats, delivery: Delivery::Alone }
+    }
+
+    /// Returns a clone for the calls of a batch. See [`Delivery::Batched`].
+    pub fn batched(&self) -> Upstream {
+        Upstream { delivery: Delivery::Batched, ..self.clone() }
     }
 
     /// Returns the current counters.
@@ -298,8 +304,10 @@ impl Upstream {
 
     fn submit(&self, caller: &Caller, operation: Operation, sink: Sink) -> Ticket {
         let id = CallId(self.last_call.fetch_add(1, Ordering::Relaxed));
+        let command =
+            Command::Submit { id, caller: caller.clone(), operation, delivery: self.delivery, sink };
         // If the driver has stopped, dropping the sink reports that.
-        let _ = self.commands.send(Command::Submit { id, caller: caller.clone(), operation, sink });
+        let _ = self.commands.send(command);
         Ticket { id, commands: self.commands.clone(), is_finished: false }
     }
 }

@@ -93,6 +93,16 @@ impl RelayConfig {
     }
 }
 
+/// How a call's result reaches its caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// In a response of its own.
+    Alone,
+    /// In one response with the results of other calls to the same cell. The call must not delay those, so it
+    /// ends as soon as it is queued or refused.
+    Batched,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// In an uplink's backlog, or waiting for discovery.
@@ -110,6 +120,7 @@ enum State {
 struct Call {
     caller: Caller,
     operation: Operation,
+    delivery: Delivery,
     /// Set when the call is first queued.
     cell: CellId,
     state: State,
@@ -183,7 +194,14 @@ impl Relay {
 
     /// Starts a call. Its `id` must be new. [`Relay::poll_result`] returns one result for it, or several for
     /// a watch.
-    pub fn submit(&mut self, id: CallId, caller: Caller, operation: Operation, now: Time) {
+    pub fn submit(
+        &mut self,
+        id: CallId,
+        caller: Caller,
+        operation: Operation,
+        delivery: Delivery,
+        now: Time,
+    ) {
         if let Err(error) = self.admit(&caller, &operation) {
             return self.results.push_back((id, Err(error)));
         }
@@ -192,10 +210,15 @@ impl Relay {
             _ => self.config.call_timeout_ms,
         };
         *self.gauge(&operation) += 1;
+        let sender = match delivery {
+            Delivery::Alone => Sender::Relay,
+            Delivery::Batched => Sender::Batch,
+        };
         let call = Call {
-            attempts: Attempts::new(Sender::Relay, operation.effect()),
+            attempts: Attempts::new(sender, operation.effect()),
             caller,
             operation,
+            delivery,
             cell: CellId(0),
             state: State::Unsent,
             arrived_at: now,
@@ -566,7 +589,11 @@ impl Call {
     }
 
     fn ends_at(&self, config: &RelayConfig) -> Time {
-        if self.position.is_some() { self.arrived_at.plus_ms(config.poll_timeout_ms) } else { self.deadline }
+        match (self.position, self.delivery) {
+            (None, _) => self.deadline,
+            (Some(_), Delivery::Alone) => self.arrived_at.plus_ms(config.poll_timeout_ms),
+            (Some(_), Delivery::Batched) => self.arrived_at,
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use expect_test::expect;
 
 use super::*;
 
-const CALLS: [(Sender, Effect); 11] = [
+const CALLS: [(Sender, Effect); 13] = [
     (Sender::Session, Effect::Read),
     (Sender::Session, Effect::Open),
     (Sender::Session, Effect::Acquire),
@@ -18,6 +18,8 @@ const CALLS: [(Sender, Effect); 11] = [
     (Sender::Relay, Effect::Read),
     (Sender::Relay, Effect::Acquire),
     (Sender::Relay, Effect::Write),
+    (Sender::Batch, Effect::Acquire),
+    (Sender::Batch, Effect::Write),
 ];
 
 /// Rejects every attempt for 10 s. Returns the first decision other than to back off, and its time in

@@ -1,5 +1,6 @@
 //! The proxy, through a generated gRPC client and raw HTTP.
 
+mod batch;
 mod grpc;
 mod http;
 mod operation;

@@ -10,7 +10,7 @@ use futures_util::Stream;
 use lockstep_client::Credentials;
 use lockstep_client::internal::{Host, SocketEvent, Sockets};
 use lockstep_client_core::{Action, CallId, ConnectionId, IdMap, Time};
-use lockstep_relay::{Caller, Error, Operation, Relay, Response, Stats, WatchUpdate};
+use lockstep_relay::{Caller, Delivery, Error, Operation, Relay, Response, Stats, WatchUpdate};
 use tokio::sync::{mpsc, oneshot};
 
 const READ_BYTES: usize = 64 * 1024;
@@ -20,7 +20,7 @@ const COMMANDS_MAX: usize = 1_024;
 const WARNING_MS: (u64, u64) = (3_000, 30_000);
 
 pub(super) enum Command {
-    Submit { id: CallId, caller: Caller, operation: Operation, sink: Sink },
+    Submit { id: CallId, caller: Caller, operation: Operation, delivery: Delivery, sink: Sink },
     Abandon(CallId),
     Consumed(CallId, usize),
     Ping,
@@ -222,9 +222,9 @@ impl Driver {
 
     fn on_command(&mut self, command: Command, now: Time) {
         match command {
-            Command::Submit { id, caller, operation, sink } => {
+            Command::Submit { id, caller, operation, delivery, sink } => {
                 self.sinks.insert(id, sink);
-                self.core.submit(id, caller, operation, now);
+                self.core.submit(id, caller, operation, delivery, now);
             }
             Command::Abandon(id) => {
                 self.sinks.remove(&id);

@@ -90,8 +90,13 @@ def test_generated_requests_for_live_locks(url, http, api, method):
                 "ttl_ms": 1000,
                 "mode": "MODE_SHARED",
             }
-        fields = UNARY_METHODS[method].input_type.fields_by_name
-        case.body |= {field: value for field, value in real.items() if field in fields}
+        message = UNARY_METHODS[method].input_type
+        call = case.body
+        if "calls" in message.fields_by_name:
+            message = message.fields_by_name["calls"].message_type
+            call = next(iter(case.body.get("calls", [])), {})
+            case.body["calls"] = [call]
+        call |= {field: value for field, value in real.items() if field in message.fields_by_name}
         response = case.call_and_validate(session=http, headers=dict(http.headers), checks=CHECKS)
         statuses.add(response.status_code)
 

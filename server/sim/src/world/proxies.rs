@@ -9,7 +9,7 @@ mod caller;
 use std::collections::{BTreeMap, VecDeque};
 
 use lockstep_client_core::{Action, CallId, ConnectionId, Time};
-use lockstep_relay::{Caller, Cursor, Error, Operation, Relay, RelayConfig, Response};
+use lockstep_relay::{Caller, Cursor, Delivery, Error, Operation, Relay, RelayConfig, Response};
 use lockstep_wire::frame::Assembler;
 use lockstep_wire::limit::CLIENT_FRAME_BYTES_MAX;
 use lockstep_wire::request::Request;
@@ -252,7 +252,16 @@ impl Proxies {
         }
         self.serial += 1;
         let proxy = &mut self.proxies[self.rng.index(PROXIES)];
-        proxy.core.submit(CallId(self.serial), Caller::UNKNOWN, attempt.operation.clone(), Time(now));
+        let can_batch = matches!(attempt.operation, Operation::Acquire { .. } | Operation::Release { .. });
+        let delivery =
+            if can_batch && self.serial.is_multiple_of(4) { Delivery::Batched } else { Delivery::Alone };
+        proxy.core.submit(
+            CallId(self.serial),
+            Caller::UNKNOWN,
+            attempt.operation.clone(),
+            delivery,
+            Time(now),
+        );
         proxy.calls.insert(CallId(self.serial), attempt);
     }
 
@@ -265,7 +274,7 @@ impl Proxies {
         let call = CallId(self.serial);
         let watch =
             Operation::Watch { path: self.watch.path.clone(), is_prefix: true, cursor: self.watch.cursor };
-        self.proxies[proxy].core.submit(call, Caller::UNKNOWN, watch, Time(now));
+        self.proxies[proxy].core.submit(call, Caller::UNKNOWN, watch, Delivery::Alone, Time(now));
         self.watch.call = Some((proxy, call));
         self.watch.restart_at = now + self.rng.exponential(1_000 * MS);
     }
