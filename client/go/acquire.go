@@ -178,8 +178,13 @@ func poll(ctx context.Context, call func(context.Context, *request, any) error, 
 			reply.Grant.sentAt = r.sentAt
 			return reply.Grant, nil
 		case reply.Outcome == "OUTCOME_QUEUED":
-			// A proxy that is shutting down answers at once.
-			sleep(ctx, backoffMin-time.Since(r.sentAt.Monotonic))
+			if r.onQueued != nil {
+				r.onQueued()
+			}
+			if !r.isBatched {
+				// A proxy that is shutting down answers at once.
+				sleep(ctx, backoffMin-time.Since(r.sentAt.Monotonic))
+			}
 		case reply.Outcome == "OUTCOME_TIMED_OUT":
 			r.graceLeft = millis(reply.GraceLeftMs)
 			return nil, ErrBusy

@@ -5,6 +5,7 @@ package lockstep
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 )
 
@@ -63,15 +64,18 @@ func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
 	s.mu.Unlock()
 	c.requestID = s.lastRequestID.Add(1)
 	r.body["request_id"] = c.requestID
-	r.onSend = func() { s.window.onSend(c.requestID) }
-
-	grant, err := poll(ctx, s.call, r)
-	if r.isSent() {
+	r.id = c.requestID
+	r.batcher = s.acquires
+	// A batch is always answered, so only a call that is sent alone needs the window to find out that it has arrived.
+	var handOver sync.Once
+	r.onSend = func() { handOver.Do(func() { s.window.onSend(c.requestID) }) }
+	onArrival := func() {
+		handOver.Do(s.window.places.leave)
 		s.window.onArrival(c.requestID)
-	} else {
-		s.window.places.leave()
 	}
-	return grant, err
+	r.onQueued = onArrival
+	defer onArrival()
+	return poll(ctx, s.call, r)
 }
 
 // add registers the lock for the session's notifications, unless it has already ended.
@@ -139,6 +143,8 @@ func (c *claim) release() error {
 		Released bool `json:"released"`
 	}
 	r := &request{method: methodRelease, name: c.lock.name, body: fields{"name": c.lock.name, "token": c.lock.token}}
+	r.id = c.requestID
+	r.batcher = c.session.releases
 	err := c.drop(r, &reply)
 	// If this client has ended the session, its own close may have overtaken the release.
 	hasEnded := err == nil && !reply.Released || endsSession(err) && c.session.err() == errSessionEnded
@@ -156,7 +162,7 @@ func (c *claim) drop(r *request, reply any) error {
 	r.body["request_id"] = c.requestID
 	for {
 		err := s.callToDrop(r, reply)
-		if err == nil || s.err() != nil {
+		if err == nil || s.err() != nil || s.releasing.Err() != nil {
 			return err
 		}
 		s.client.transport.onRetry(s.ctx, r, err)

@@ -122,3 +122,9 @@ func TestFakeNamesWhatItLacks(t *testing.T) {
 		t.Fatalf("got %v", err)
 	}
 }
+
+func TestFakeServesConcurrentCallers(t *testing.T) {
+	onFakeAndServer(t, func(t *testing.T, b backend, name string) {
+		expect(t, burst(b.Client(t), name, 200), nil)
+	})
+}

@@ -5,7 +5,6 @@ package lockstep
 import (
 	"cmp"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -145,10 +144,6 @@ func (w waitUntil) remaining() time.Duration {
 		return day
 	}
 	return min(max(time.Until(time.Time(w)), 0), day)
-}
-
-func (w waitUntil) MarshalJSON() ([]byte, error) {
-	return strconv.AppendInt(nil, toMillis(w.remaining()), 10), nil
 }
 
 // namespaceOf checks the form of a lock name, and returns its namespace. The cluster checks the details.

@@ -45,6 +45,8 @@ var (
 	methodCloseSession = method{"close-session", pool.Urgent, `"released"`}
 	methodAcquire      = method{"acquire", pool.Borrowing, `"outcome"`}
 	methodRelease      = method{"release", pool.Urgent, `"released"`}
+	methodAcquireBatch = method{"acquire-batch", pool.Ordinary, `"results"`}
+	methodReleaseBatch = method{"release-batch", pool.Urgent, `"results"`}
 	methodCancel       = method{"cancel", pool.Urgent, `{}`}
 	methodSetValue     = method{"set-value", pool.Borrowing, `"found"`}
 	methodAcquireLease = method{"acquire-lease", pool.Borrowing, `"outcome"`}
@@ -58,11 +60,12 @@ var (
 // fields is the JSON body of a request.
 type fields map[string]any
 
-// encode is like json.Marshal, but needs no reflection for the values of the frequent calls.
-func (f fields) encode() ([]byte, error) {
-	out := append(make([]byte, 0, 256), '{')
+// appendTo is like json.Marshal, but needs no reflection for the values of the frequent calls.
+func (f fields) appendTo(out []byte) []byte {
+	out = append(out, '{')
+	start := len(out)
 	for name, value := range f {
-		if len(out) > 1 {
+		if len(out) > start {
 			out = append(out, ',')
 		}
 		out = append(appendQuoted(out, name), ':')
@@ -70,13 +73,15 @@ func (f fields) encode() ([]byte, error) {
 			out = strconv.AppendUint(out, number, 10)
 		} else if text, isText := value.(string); isText && !strings.ContainsFunc(text, needsEscape) {
 			out = appendQuoted(out, text)
-		} else if encoded, err := json.Marshal(value); err == nil {
-			out = append(out, encoded...)
+		} else if wait, isWait := value.(waitUntil); isWait {
+			out = strconv.AppendInt(out, toMillis(wait.remaining()), 10)
 		} else {
-			return nil, err
+			// The other values are integers, booleans, strings, bytes and maps of those, which cannot fail.
+			encoded, _ := json.Marshal(value)
+			out = append(out, encoded...)
 		}
 	}
-	return append(out, '}'), nil
+	return append(out, '}')
 }
 
 func needsEscape(r rune) bool { return r < ' ' || r > '~' || r == '"' || r == '\\' }
@@ -89,6 +94,12 @@ func appendQuoted(out []byte, text string) []byte {
 type request struct {
 	method method
 	body   fields
+	// encoded replaces body in a batch.
+	encoded []byte
+	// id is the request id of an acquire or of its release, which orders the calls of a batch.
+	id uint64
+	// batcher, if set, makes the first attempt.
+	batcher *batcher
 	// name is the lock or namespace, for logs.
 	name string
 	// isLongPoll means that the proxy may delay its response on purpose.
@@ -97,8 +108,10 @@ type request struct {
 	hasLockDelay bool
 	// isExclusive means that this is an acquire of an exclusive lock.
 	isExclusive bool
-	// onSend, if set, is called before the request is sent for the first time.
+	// onSend, if set, is called before each attempt that is not part of a batch.
 	onSend func()
+	// onQueued, if set, is called for each reply that says that the acquire is in the lock's queue.
+	onQueued func()
 	// onRetry, if set, is called for each failed attempt that will be repeated.
 	onRetry func(error)
 	// quotaDeadline is when a refusal for a quota starts to end the call. By default, it is always retried.
@@ -106,6 +119,8 @@ type request struct {
 
 	// sentAt is the time just before the last attempt, from which its reply's validity counts.
 	sentAt clock.Instant
+	// isBatched means that the last reply came in a batch.
+	isBatched bool
 	// mayHaveExecuted means that the outcome of a failed attempt is unknown.
 	mayHaveExecuted bool
 	timeouts        int
@@ -137,20 +152,40 @@ func (t *transport) timeout(r *request) time.Duration {
 	return min(t.silenceMax<<min(r.timeouts, 8), limit)
 }
 
+// onFailure records an attempt that was sent, and has failed.
+func (r *request) onFailure(err error) {
+	if err == pool.ErrSilent {
+		r.timeouts++
+	}
+	if reason := reasonOf(err); reason == "OUTCOME_UNKNOWN" || reason == "" && !errors.Is(err, pool.ErrNotSent) {
+		r.mayHaveExecuted = true
+	}
+}
+
 // attempt sends a request once, and passes a successful response to read.
 func (t *transport) attempt(ctx context.Context, r *request, read func(io.Reader) error) (pool.Route, error) {
+	r.isBatched = false
+	if first := r.batcher; first != nil {
+		r.batcher = nil
+		return first.attempt(ctx, r, read)
+	}
 	connection, route, err := t.pool.Take(ctx, r.method.priority)
 	if err != nil {
 		return route, err
 	}
 	defer connection.Done()
+	return route, t.exchange(ctx, connection, route, r, read)
+}
+
+// exchange makes an attempt on a connection that the caller has taken.
+func (t *transport) exchange(ctx context.Context, connection *pool.Connection, route pool.Route, r *request, read func(io.Reader) error) error {
 	ctx, abort := context.WithCancelCause(ctx)
 	defer abort(nil)
 	post, err := t.newPost(ctx, route.URL(), r)
 	if err != nil {
-		return route, err
+		return err
 	}
-	if r.onSend != nil && !r.isSent() {
+	if r.onSend != nil {
 		r.onSend()
 	}
 
@@ -167,29 +202,33 @@ func (t *transport) attempt(ctx context.Context, r *request, read func(io.Reader
 	}
 	isTimedOut := context.Cause(ctx) == pool.ErrSilent
 	if isTimedOut {
-		r.timeouts++
 		connection.OnTimeout(r.sentAt.Monotonic)
 	}
 	if err == nil {
-		return route, nil
+		return nil
 	}
 	if isTimedOut {
 		err = pool.ErrSilent
 	}
-	if reason := reasonOf(err); reason == "OUTCOME_UNKNOWN" || reason == "" && !errors.Is(err, pool.ErrNotSent) {
-		r.mayHaveExecuted = true
-	}
-	return route, err
+	r.onFailure(err)
+	return err
 }
 
 func (t *transport) newPost(ctx context.Context, base string, r *request) (*http.Request, error) {
-	body, err := r.body.encode()
-	if err != nil {
-		return nil, err
+	body := r.encoded
+	if body == nil {
+		body = r.body.appendTo(make([]byte, 0, 256))
 	}
 	post, err := http.NewRequestWithContext(ctx, http.MethodPost, base+"/v1/"+r.method.name, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
+	}
+	// net/http repeats a refused HTTP/2 stream by itself. HAProxy also refuses a stream that it has forwarded, if the proxy
+	// then closes its connection without a response.
+	rewind := post.GetBody
+	post.GetBody = func() (io.ReadCloser, error) {
+		r.mayHaveExecuted = true
+		return rewind()
 	}
 	post.Header.Set("Content-Type", "application/json")
 	if token := t.token(); token != "" {

@@ -26,6 +26,8 @@ type session struct {
 	// window limits the acquires in transit, and drops limits the releases and cancels.
 	window *window
 	drops  semaphore
+	// acquires and releases make the first attempts of those calls.
+	acquires, releases *batcher
 	// renewed signals a successful keep-alive.
 	renewed chan struct{}
 	// releasing ends with the session, or a little later if the cluster ended it. Each release that is in flight can
@@ -68,6 +70,8 @@ func (c *Client) openSession(ctx context.Context, r *request) (*session, error) 
 		id:        reply.ID,
 		ttl:       ttl,
 		drops:     make(semaphore, transitMax),
+		acquires:  newBatcher(c.transport, methodAcquireBatch),
+		releases:  newBatcher(c.transport, methodReleaseBatch),
 		renewed:   make(chan struct{}, 1),
 		usedAt:    time.Now(),
 		locks:     map[uint64]*claim{},

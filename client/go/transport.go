@@ -28,6 +28,8 @@ const (
 )
 
 type transport struct {
+	// open ends when the client can send no more requests.
+	open        context.Context
 	config      Config
 	reporter    reporter
 	token       func() string
@@ -35,6 +37,7 @@ type transport struct {
 	pool        *pool.Pool
 	replies     replyTimes
 	leaderCheck *leaderCheck
+	batchPause  batchPause
 	// silenceMax is how long a proxy may be unresponsive before calls try another.
 	silenceMax time.Duration
 
@@ -60,7 +63,7 @@ func newTransport(open context.Context, config Config, reporter reporter) (*tran
 	if err != nil {
 		return nil, err
 	}
-	t := &transport{config: config, reporter: reporter, token: token}
+	t := &transport{open: open, config: config, reporter: reporter, token: token}
 	t.silenceMax = min(max(config.TTL/5, 500*time.Millisecond), 2*time.Second)
 	for _, address := range config.Proxies {
 		url, err := config.proxyURL(address)
