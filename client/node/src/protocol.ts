@@ -52,6 +52,8 @@ export interface Replies {
   "close-session": unknown;
   acquire: { outcome: string; grant?: Grant; grace_left_ms?: number };
   release: { released: boolean };
+  "acquire-batch": { results: { reply?: object; error?: Problem }[] };
+  "release-batch": Replies["acquire-batch"];
   cancel: { released?: undefined };
   "acquire-lease": Replies["acquire"];
   "renew-lease": { grant: Grant };
@@ -78,6 +80,8 @@ export const METHODS: Record<
   "close-session": { field: "released", isControl: true, isUrgent: false },
   acquire: { field: "outcome", isControl: false, isUrgent: false, mayBorrow: true },
   release: { field: "released", isControl: true, isUrgent: false },
+  "acquire-batch": { field: "results", isControl: false, isUrgent: false },
+  "release-batch": { field: "results", isControl: true, isUrgent: false },
   cancel: { isControl: true, isUrgent: false },
   "acquire-lease": { field: "outcome", isControl: false, isUrgent: false, mayBorrow: true },
   "renew-lease": { field: "grant", isControl: true, isUrgent: true },

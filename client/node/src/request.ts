@@ -4,7 +4,7 @@ import { checkKeys, checkRange, checkText, checkUnicode, invalid } from "./error
 import { parseName } from "./name.js";
 import type { Replies } from "./protocol.js";
 import type { Scope } from "./scope.js";
-import type { Reply, Transport } from "./transport.js";
+import type { CallOptions, Reply, Transport } from "./transport.js";
 
 /** The options of a call that can be abandoned. */
 export interface AbortOptions {
@@ -149,7 +149,7 @@ export class LockRequest {
     method: "acquire" | "acquire-lease",
     identity: () => object,
     scope: Scope,
-    onRetry?: () => void,
+    { onRetry, batcher }: Pick<CallOptions, "onRetry" | "batcher"> = {},
   ): Promise<Reply<Replies["acquire"]>> {
     const body = () => {
       this.#firstSentAtMs ??= performance.now();
@@ -167,6 +167,7 @@ export class LockRequest {
       const reply = await transport.call(method, body, {
         scope,
         pollMs,
+        batcher,
         onRetry,
         onOverQuota,
         onUnknownOutcome,
@@ -175,6 +176,8 @@ export class LockRequest {
       this.graceLeftMs = reply.body.grace_left_ms ?? 0;
       scope.throwIfAborted();
       if (reply.body.outcome !== "OUTCOME_QUEUED") return reply;
+      // Only a request of its own can wait for the lock.
+      batcher = undefined;
     }
   }
 

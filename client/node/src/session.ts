@@ -8,7 +8,8 @@ import { type Grant, SESSION_ENDED, validUntil } from "./protocol.js";
 import { type LockRequest, type Miss, missOf } from "./request.js";
 import { Scope } from "./scope.js";
 import { CLEANUP_WAIT_MS, Deadline, Gate, type Instant, pause, waitAtMost } from "./time.js";
-import type { Transport } from "./transport.js";
+import type { Batcher } from "./transport/batcher.js";
+import type { CallOptions, Transport } from "./transport.js";
 
 const ACQUIRE_ENDED = [...SESSION_ENDED, "LOST", "STALE_REQUEST"];
 /** How many acquires may be in transit. The cluster remembers only 64 request ids that were overtaken. */
@@ -54,6 +55,8 @@ export class Session {
   readonly #openWaiters = new Set<OpenWaiter>();
   readonly #claims = new Set<Claim>();
   readonly #transit = new Gate(TRANSIT_MAX, TRANSIT_MS);
+  readonly #acquires: Batcher;
+  readonly #releases: Batcher;
   readonly #idleTimer = setTimeout(() => this.#endIfIdle(), IDLE_MS_MAX).unref();
   /** A secret. Empty until the session is open. */
   #handle = "";
@@ -71,6 +74,8 @@ export class Session {
   constructor(transport: Transport, namespace: string, onEnd: () => void) {
     this.#transport = transport;
     this.#onEnd = onEnd;
+    this.#acquires = transport.createBatcher("acquire-batch");
+    this.#releases = transport.createBatcher("release-batch");
     const opened = this.#open(namespace);
     const notify = () => {
       for (const { resolve } of this.#openWaiters) resolve(opened);
@@ -193,7 +198,7 @@ export class Session {
       return { session: this.#handle, request_id: claim.requestId };
     };
     return this.#transit.run(scope, () =>
-      claim.request.poll(this.#transport, "acquire", identity, scope, onRetry),
+      claim.request.poll(this.#transport, "acquire", identity, scope, { onRetry, batcher: this.#acquires }),
     );
   }
 
@@ -289,14 +294,19 @@ export class Session {
    * Retries for as long as the session lives, but waits only briefly.
    * Resolves to `false` if the hold is known to have ended in another way.
    */
-  async #deliver(method: "release" | "cancel", fields: object): Promise<boolean> {
+  async #deliver(
+    method: "release" | "cancel",
+    fields: { request_id: number; name?: string; token?: string },
+  ): Promise<boolean> {
     // A repeat finds nothing to release if an earlier attempt was executed.
     let mayHaveExecuted = false;
     const onUnknownOutcome = () => {
       mayHaveExecuted = true;
     };
     this.#deliveries++;
-    const delivery = this.#call(method, fields, onUnknownOutcome).then(
+    const batcher = method === "release" ? this.#releases : undefined;
+    const options = { onUnknownOutcome, batcher, requestId: fields.request_id };
+    const delivery = this.#call(method, fields, options).then(
       ({ body }) => {
         this.#deliveries--;
         return mayHaveExecuted || body.released !== false;
@@ -313,9 +323,9 @@ export class Session {
   #call<M extends "keep-alive" | "get-session" | "release" | "cancel">(
     method: M,
     fields: object,
-    onUnknownOutcome?: () => void,
+    extra?: CallOptions,
   ) {
-    const options = { scope: this.#calls, isPersistent: true, onUnknownOutcome };
+    const options = { scope: this.#calls, isPersistent: true, ...extra };
     return this.#transport.call(method, { session: this.#handle, ...fields }, options);
   }
 

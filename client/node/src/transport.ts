@@ -10,6 +10,7 @@ import { Scope } from "./scope.js";
 import type { Settings } from "./settings.js";
 import { CLEANUP_WAIT_MS, type Instant, now, sleep, waitAtMost } from "./time.js";
 import { Attempts, explain } from "./transport/attempts.js";
+import { Batcher, type BatchMethod, BatchPause, RepeatAloneError } from "./transport/batcher.js";
 import { Candidates, type Endpoint } from "./transport/candidates.js";
 import { Exchange, RefusedError, SilenceError } from "./transport/exchange.js";
 import { LeaderCheck } from "./transport/leadercheck.js";
@@ -24,6 +25,10 @@ export interface CallOptions {
   pollMs?: number;
   /** Whether to retry all but the end of the session. A new token or policy may repair even a denial. */
   isPersistent?: boolean;
+  /** Lets the first attempt share a request with other calls. */
+  batcher?: Batcher;
+  /** The id that orders the call in a batch. An acquire has none yet: it gets the next one as it is encoded. */
+  requestId?: number;
   /** Called for each failed attempt that the cluster may have executed. */
   onUnknownOutcome?: () => void;
   /** Called for each failed attempt that will be repeated. */
@@ -47,6 +52,8 @@ interface Call {
   options: CallOptions;
   scope: Scope;
   attempts: Attempts;
+  /** Set only until the first attempt fails. */
+  batcher?: Batcher;
   wasRefused?: boolean;
   /** Set if the latest failure was a quota's refusal. */
   overQuota?: Error;
@@ -69,6 +76,7 @@ export class Transport {
   readonly cleanups = new Cleanups();
   readonly #candidates: Candidates;
   readonly #leaderCheck: LeaderCheck;
+  readonly #batchPause = new BatchPause();
   readonly #closed = new Scope();
   readonly #unfinished = new Set<Promise<unknown>>();
   #lastFailure: string | undefined;
@@ -131,6 +139,10 @@ export class Transport {
     }
   }
 
+  createBatcher(method: BatchMethod): Batcher {
+    return new Batcher(method, this.#batchPause, this.#closed);
+  }
+
   /** Explains a call that ran out of time, with the quota's refusal if it got one. */
   unavailable(operation: string, overQuota?: Error): UnavailableError {
     if (overQuota) {
@@ -163,12 +175,15 @@ export class Transport {
   #begin(method: Method, body: Body, options: CallOptions): Call {
     const scope = new Scope(this.#closed, options.scope);
     const attempts = new Attempts(this.settings, this.#candidates, options.isPersistent);
-    const call: Call = { method, body, options, scope, attempts };
+    const call: Call = { method, body, options, scope, attempts, batcher: options.batcher };
     scope.abortAfter(options.timeoutMs ?? Infinity, () => this.unavailable(method, call.overQuota));
     return call;
   }
 
-  async #send({ method, body, options, scope, attempts }: Call, attempt: Attempt): Promise<Exchange> {
+  async #send(
+    { method, body, options, scope, attempts, batcher }: Call,
+    attempt: Attempt,
+  ): Promise<Exchange> {
     const { timeoutMs } = attempts;
     this.#candidates.resolveUnknown();
     attempt.peer = attempt.endpoint.peers[0] ?? (await scope.race(attempt.endpoint.firstPeer(timeoutMs)));
@@ -190,7 +205,8 @@ export class Transport {
       timeoutMs,
     });
     scope.subscribe(attempt.exchange.fail);
-    attempt.peer.submit(attempt.exchange);
+    if (batcher) batcher.submit(attempt.peer, attempt.exchange, options.requestId);
+    else attempt.peer.submit(attempt.exchange);
     if (options.pollMs && !this.#hasAuthenticated) {
       attempt.leaderCheckTimer = this.#scheduleLeaderCheck(attempt.peer, timeoutMs);
     }
@@ -225,12 +241,19 @@ export class Transport {
       call.scope.unsubscribe(exchange.fail);
     }
     call.scope.throwIfAborted();
+    call.batcher = undefined;
+    const response = failure instanceof RepeatAloneError ? failure.cause : failure;
+    const problem = response instanceof Rejection ? response.problem : undefined;
+    const code = problem?.reason;
+    if (sentAt && (code === undefined || code === "OUTCOME_UNKNOWN")) call.options.onUnknownOutcome?.();
     if (failure instanceof RefusedError && !call.wasRefused) {
       call.wasRefused = true;
       return;
     }
-    const code = failure instanceof Rejection ? failure.problem.reason : undefined;
-    if (sentAt && (code === undefined || code === "OUTCOME_UNKNOWN")) call.options.onUnknownOutcome?.();
+    if (failure instanceof RepeatAloneError) {
+      if (problem?.retry_after_ms) await sleep(problem.retry_after_ms, call.scope);
+      return;
+    }
     if (code === "UNAUTHENTICATED" || code === "DENIED") this.settings.credentials.invalidate();
     const delayMs = call.attempts.onFailure(failure, this.#hasAuthenticated);
     call.overQuota = code === "QUOTA_EXCEEDED" ? failure : undefined;

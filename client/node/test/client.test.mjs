@@ -121,6 +121,30 @@ test("a burst of tries gets every free lock", async (t) => {
   assert.ok(locks.every((lock) => lock.isHeld));
 });
 
+test("the largest acquires fit in their batches", async (t) => {
+  const balancer = await startBalancer(t, server);
+  const { client, name } = setUp(t, { proxy: balancer.proxy });
+  const options = { wait: false, value: "x".repeat(1_024) };
+  const names = Array.from({ length: 41 }, (_, i) => `${name}/${i}`.padEnd(512, '"'));
+  await Promise.all(names.map((each) => client.acquire(each, options)));
+  assert.ok(balancer.paths.includes("/v1/acquire-batch"));
+  // Only the first call and the last may be alone. A refused batch would add all of its calls.
+  assert.ok(balancer.paths.filter((path) => path === "/v1/acquire").length <= 2);
+});
+
+test("acquires that are aborted before their batch is sent leave nothing to cancel", async (t) => {
+  const balancer = await startBalancer(t, server);
+  const { client, name } = setUp(t, { proxy: balancer.proxy });
+  await client.acquire(name);
+  const controller = new AbortController();
+  const first = client.acquire(`${name}/first`, { wait: false });
+  const others = [1, 2, 3].map((i) => client.acquire(`${name}/${i}`, { signal: controller.signal }));
+  setImmediate(() => controller.abort());
+  await Promise.all(others.map((other) => assert.rejects(other, { name: "AbortError" })));
+  await first;
+  assert.deepEqual(balancer.paths, ["/v1/open-session", "/v1/acquire", "/v1/acquire"]);
+});
+
 test("a busy lock names its holder", async (t) => {
   const { client, name } = setUp(t, { clientId: "importer" });
   const { fence, token, session } = await client.acquire(name, { value: "é" });

@@ -24,7 +24,10 @@ export interface Request {
 
 export class SilenceError extends Error {}
 
-/** The request was not processed. Balancers do this routinely, as they replace an HTTP/2 connection. */
+/**
+ * Balancers refuse requests routinely, as they replace an HTTP/2 connection. The request may still have executed:
+ * HAProxy also reports a proxy that closes its connection without a response in this way.
+ */
 export class RefusedError extends Error {}
 
 export class Exchange {
@@ -35,6 +38,8 @@ export class Exchange {
   silentMs = 0;
   /** Removes the request from its queue or connection. */
   withdraw: (() => void) | undefined;
+  /** Called after the end of the response, or after a failure. */
+  onEnded: (() => void) | undefined;
   #unread = "";
   #hasEnded = false;
   #failure: { error: unknown } | undefined;
@@ -74,6 +79,7 @@ export class Exchange {
 
   onEnd(): void {
     this.#hasEnded = true;
+    this.onEnded?.();
     this.#wake?.();
   }
 
