@@ -141,7 +141,8 @@ final class Acquisition {
         try {
             session.awaitReady(limit, this::onOverQuota);
             limit = wait.nextLimit();
-            Reply grant = poll(session.call(Method.ACQUIRE, limit).with("request_id", claim.id()).reportingTo(outage));
+            Call call = session.call(Method.ACQUIRE, limit).with("request_id", claim.id());
+            Reply grant = poll(call.batchedBy(session.acquires).reportingTo(outage));
             return grant == null ? null : session.hold(claim, request, grant);
         } catch (LockstepException error) {
             if (!session.onError(error)) {

@@ -20,7 +20,7 @@ import java.util.function.Supplier;
  * A request that is repeated, on each proxy in turn, until it is answered. Every method of the API is safe to repeat.
  *
  * <p>The call ends with an {@link UnavailableException} at its limit, or once it is obsolete. One thread uses it at a
- * time, apart from {@link #onTick}.
+ * time, apart from {@link #onTick} and the encoding of its body for a batch.
  */
 final class Call implements AutoCloseable {
     /** The longest silence of a proxy during a long poll or a watch, which is 10 s, with a margin. */
@@ -40,6 +40,8 @@ final class Call implements AutoCloseable {
     private boolean isPersistent;
     private Outage outage = Outage.unlimited();
     private Consumer<LockstepException> onOverQuota = refusal -> {};
+    /** Null once the first attempt has begun. */
+    private Batcher batcher;
 
     private int proxyIndex;
     private int failures;
@@ -51,6 +53,8 @@ final class Call implements AutoCloseable {
     private LockstepException overQuota;
     /** When the current attempt began to wait for a connection, or when its backoff ends. */
     private Deadline attemptStart = Deadline.now();
+    /** Null unless the batcher knows of the current attempt. */
+    private Batcher.Ticket ticket;
     private Exchange exchange;
     private volatile Read read;
 
@@ -75,6 +79,12 @@ final class Call implements AutoCloseable {
     /** Makes each attempt ask for the remaining time in the lock's queue. */
     Call waitingUntil(Deadline time) {
         waitUntil = time;
+        return this;
+    }
+
+    /** Lets the first attempt share a request with other calls. The call needs a {@code request_id}. */
+    Call batchedBy(Batcher shared) {
+        batcher = shared;
         return this;
     }
 
@@ -127,7 +137,7 @@ final class Call implements AutoCloseable {
             }
             return result;
         } catch (InterruptedException | RuntimeException error) {
-            mayHaveExecuted |= exchange != null;
+            mayHaveExecuted |= leaveBatcher() || exchange != null;
             leaveSilentProxy();
             close();
             throw error;
@@ -151,6 +161,7 @@ final class Call implements AutoCloseable {
 
     @Override
     public void close() {
+        leaveBatcher();
         read = null;
         if (exchange != null) {
             exchange.close();
@@ -169,6 +180,13 @@ final class Call implements AutoCloseable {
 
     /** Returns null at the pause, or after a failure that is worth a retry. */
     private Reply attempt(Proxy proxy, Deadline pause) throws InterruptedException {
+        if (batcher != null) {
+            ticket = batcher.join(body.get("request_id").getAsLong(), this::encode);
+            batcher = null;
+        }
+        if (ticket != null && !ticket.isAlone()) {
+            return awaitBatch(pause);
+        }
         try {
             if (exchange == null && !start(proxy, pause)) {
                 return null;
@@ -178,17 +196,13 @@ final class Call implements AutoCloseable {
                 return null;
             }
             if (!method.isAnsweredBy(reply)) {
-                onErrorReply(proxy, reply);
+                onErrorReply(proxy, exchange.connection, reply);
                 return null;
             }
             if (method != Method.WATCH || !exchange.isStream()) {
                 close();
             }
-            timeouts = 0;
-            rejections = 0;
-            overQuota = null;
-            outage.end();
-            transport.onSuccess(proxyIndex);
+            onSuccess();
             return reply;
         } catch (IOException error) {
             // An interrupt or an abort shows as a closed connection, which is not the proxy's fault.
@@ -196,6 +210,52 @@ final class Call implements AutoCloseable {
             onConnectionFailure(proxy, error);
             return null;
         }
+    }
+
+    /** Like {@link #attempt}. It also returns null if the call must continue alone. */
+    private Reply awaitBatch(Deadline pause) throws InterruptedException {
+        Batcher.Result result = ticket.await(pause.min(Deadline.after(Transport.TICK)));
+        if (result == null) {
+            return null;
+        }
+        boolean wasInBatch = leaveBatcher();
+        if (result instanceof Batcher.Returned returned) {
+            mayHaveExecuted |= returned.mayHaveExecuted();
+            attemptStart = Deadline.after(Duration.ofMillis(returned.delayMs()));
+        } else if (result instanceof Batcher.Failed failed) {
+            mayHaveExecuted |= wasInBatch;
+            checkWanted();
+            proxyIndex = failed.proxyIndex();
+            onConnectionFailure(transport.proxies.get(proxyIndex), failed.error());
+        } else if (result instanceof Batcher.Answered answered) {
+            proxyIndex = answered.proxyIndex();
+            Reply reply = answered.reply();
+            if (!method.isAnsweredBy(reply)) {
+                onErrorReply(transport.proxies.get(proxyIndex), answered.connection(), reply);
+                return null;
+            }
+            onSuccess();
+            attemptStart = Deadline.now();
+            // A batch waits for no lock, so a waiter continues alone at once.
+            return reply.has("outcome") && reply.text("outcome").equals("OUTCOME_QUEUED") ? null : reply;
+        }
+        return null;
+    }
+
+    /** Returns whether the current attempt was sent in a batch. */
+    private boolean leaveBatcher() {
+        boolean wasInBatch = ticket != null && ticket.leave();
+        ticket = null;
+        wasSent |= wasInBatch;
+        return wasInBatch;
+    }
+
+    private void onSuccess() {
+        timeouts = 0;
+        rejections = 0;
+        overQuota = null;
+        outage.end();
+        transport.onSuccess(proxyIndex);
     }
 
     /** Sends the request. Returns false if it has no connection at the pause. */
@@ -212,13 +272,20 @@ final class Call implements AutoCloseable {
             return false;
         }
         exchange = new Exchange(proxy.pool, connection);
+        wasSent = true;
+        exchange.send(proxy.post(method.path, transport.token(), encode()));
+        beginRead(proxy, waitUntil == null ? Duration.ZERO : waitUntil.min(Deadline.after(SILENCE_MAX)).remaining());
+        if (read.isLongPoll()) {
+            leaveBatcher();
+        }
+        return true;
+    }
+
+    private String encode() {
         if (waitUntil != null) {
             with("wait_ms", waitUntil.min(Deadline.after(WAIT_MAX)).remaining().toMillis());
         }
-        wasSent = true;
-        exchange.send(proxy.post(method, transport.token(), body.toString()));
-        beginRead(proxy, waitUntil == null ? Duration.ZERO : waitUntil.min(Deadline.after(SILENCE_MAX)).remaining());
-        return true;
+        return body.toString();
     }
 
     private void beginRead(Proxy proxy, Duration expectedSilence) {
@@ -260,11 +327,11 @@ final class Call implements AutoCloseable {
         return Duration.ofNanos(transport.attemptTimeout.toNanos() * growth);
     }
 
-    private void onErrorReply(Proxy proxy, Reply reply) {
+    private void onErrorReply(Proxy proxy, Connection connection, Reply reply) {
         LockstepException error = reply.error();
         // The cluster may have denied a replaced certificate, which the open connections still present.
-        boolean wasOutdated = error.reason().equals("UNAUTHENTICATED") && proxy.pool.retireOutdated(exchange.connection);
-        if (error.reason().matches("PROTOCOL|NO_QUORUM|SHUTTING_DOWN")) {
+        boolean wasOutdated = error.reason().equals("UNAUTHENTICATED") && proxy.pool.retireOutdated(connection);
+        if (exchange != null && reply.suggestsAnotherProxy()) {
             proxy.recovery.onUnavailable(takeExchange());
         }
         close();
@@ -273,8 +340,8 @@ final class Call implements AutoCloseable {
         }
         String advice = "rejected a plaintext request; to enable TLS, set LOCKSTEP_TLS_CA to the cluster's ca.crt";
         checkTls(proxy, reply.demandsTls() && !proxy.isEncrypted() ? advice : null, null);
-        mayHaveExecuted |= error.reason().matches("PROTOCOL|OUTCOME_UNKNOWN");
-        long delayMs = reply.isProxyError() && reply.has("retry_after_ms") ? reply.number("retry_after_ms") : 0;
+        mayHaveExecuted |= reply.mayHaveExecuted();
+        long delayMs = reply.retryAfterMs();
         failOver(proxy, new LockstepException(error.reason(), proxy.url + ": " + error.getMessage(), null), delayMs);
     }
 
@@ -287,6 +354,7 @@ final class Call implements AutoCloseable {
     }
 
     private void onConnectionFailure(Proxy proxy, IOException error) {
+        leaveBatcher();
         // A refusal is prompt, so a long poll that broke later, but was not yet overdue, had been accepted.
         boolean wasWaiting = read != null && read.isLongPoll() && read.started().plus(timeout()).hasPassed();
         if (wasWaiting && !(error instanceof SocketTimeoutException)) {

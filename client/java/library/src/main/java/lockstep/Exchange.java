@@ -37,7 +37,7 @@ final class Exchange implements AutoCloseable {
         if (!response.isStream()) {
             return Reply.parse(response.status(), response.readBody(), sent);
         }
-        return Reply.parse(response.status(), response.readEvent(), sent).withStatusOfEvent();
+        return Reply.parse(response.status(), response.readEvent(), sent).withOwnStatus();
     }
 
     boolean isStream() {

@@ -103,7 +103,7 @@ final class LeaderCheck {
         Exchange read = open(proxy, Deadline.after(Proxy.PROBE_TIMEOUT));
         boolean isUnanswered = false;
         try {
-            read.send(proxy.post(Method.GET_LOCK, transport.token(), READ_BODY));
+            read.send(proxy.post(Method.GET_LOCK.path, transport.token(), READ_BODY));
             isUnanswered = read.poll(Deadline.after(READ_TIMEOUT), READ_TIMEOUT) == null;
             return isUnanswered;
         } finally {

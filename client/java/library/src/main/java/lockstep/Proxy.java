@@ -70,8 +70,8 @@ final class Proxy {
     }
 
     /** Encodes a request. {@code token} may be null. */
-    byte[] post(Method method, String token, String json) {
-        String request = head("POST", "v1/" + method.path)
+    byte[] post(String path, String token, String json) {
+        String request = head("POST", "v1/" + path)
             + (token == null ? "" : "authorization: Bearer " + token + "\r\n")
             + "content-type: application/json\r\ncontent-length: " + json.getBytes(UTF_8).length + "\r\n\r\n" + json;
         return request.getBytes(UTF_8);

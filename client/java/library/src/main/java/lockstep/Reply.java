@@ -23,8 +23,8 @@ record Reply(int status, String raw, JsonObject body, Validity sent) {
         }
     }
 
-    /** An error event carries its own status. */
-    Reply withStatusOfEvent() {
+    /** An error in a stream or a batch carries its own status. */
+    Reply withOwnStatus() {
         return isProxyError() && has("status") ? new Reply((int) number("status"), raw, body, sent) : this;
     }
 
@@ -40,6 +40,20 @@ record Reply(int status, String raw, JsonObject body, Validity sent) {
 
     boolean isRetryable() {
         return status >= 500 || status == 408 || status == 429;
+    }
+
+    /** For a failure: whether another proxy may do better. */
+    boolean suggestsAnotherProxy() {
+        return !isProxyError() || text("reason").matches("PROTOCOL|NO_QUORUM|SHUTTING_DOWN");
+    }
+
+    /** For a failure: whether its request may still have been executed. */
+    boolean mayHaveExecuted() {
+        return !isProxyError() || text("reason").matches("PROTOCOL|OUTCOME_UNKNOWN");
+    }
+
+    long retryAfterMs() {
+        return isProxyError() && has("retry_after_ms") ? number("retry_after_ms") : 0;
     }
 
     LockstepException error() {

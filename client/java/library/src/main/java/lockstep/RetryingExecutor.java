@@ -25,12 +25,20 @@ final class RetryingExecutor implements Executor {
 
     /** Returns false if the task was postponed. */
     boolean startOrPostpone(Runnable task) {
+        if (tryStart(task)) {
+            return true;
+        }
+        postponed.add(task);
+        scheduleRetry();
+        return false;
+    }
+
+    /** Returns false, and drops the task, if it gets no thread. */
+    boolean tryStart(Runnable task) {
         try {
             pool.execute(task);
             return true;
         } catch (OutOfMemoryError noThread) {
-            postponed.add(task);
-            scheduleRetry();
             return false;
         }
     }

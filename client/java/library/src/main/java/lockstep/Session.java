@@ -30,6 +30,8 @@ final class Session implements Runnable {
     record Claim(Session session, long id, long changes) {}
 
     final LockstepClient client;
+    final Batcher acquires;
+    final Batcher releases;
     private final String namespace;
     /** Whether it serves a single {@link Membership}, which limits its claims and decides on every release. */
     private final boolean isPrivate;
@@ -57,6 +59,9 @@ final class Session implements Runnable {
 
     Session(LockstepClient client, String namespace, boolean isPrivate) {
         this.client = client;
+        var firstAttempts = new AtomicInteger();
+        this.acquires = new Batcher(client.transport, Method.ACQUIRE, firstAttempts);
+        this.releases = new Batcher(client.transport, Method.RELEASE, firstAttempts);
         this.namespace = namespace;
         this.isPrivate = isPrivate;
     }

@@ -89,7 +89,8 @@ final class SessionHold extends HoldState {
         if (!session.remove(this)) {
             return !session.wasEndedByCluster();
         }
-        Call call = call(Method.RELEASE, Deadline.never()).with("name", name()).with("token", token);
+        Call call = call(Method.RELEASE, Deadline.never()).with("name", name()).with("token", token)
+            .batchedBy(session.releases);
         try {
             Reply reply = session.endClaim(call, handOver).getNow(null);
             return reply == null || reply.flag("released") || call.mayHaveExecuted();

@@ -19,6 +19,7 @@ final class Transport {
 
     final List<Proxy> proxies;
     final Cleanups cleanups = new Cleanups();
+    final BatchPause batchPause = new BatchPause();
     /** How long a first attempt may take. It leaves a keep-alive time to try several proxies within the TTL. */
     final Duration attemptTimeout;
     /** The index of the proxy to try first, usually the one that answered last. */

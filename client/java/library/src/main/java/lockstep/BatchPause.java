@@ -1,0 +1,34 @@
+package lockstep;
+
+import java.time.Duration;
+
+/**
+ * Makes a client send single calls for some time after a failed batch. An older proxy or a balancer may refuse all
+ * batches, and can do so in any way.
+ */
+final class BatchPause {
+    private static final long MIN_MS = 1_000;
+    private static final long MAX_MS = 60_000;
+
+    private final Mutex mutex = new Mutex();
+    private volatile Deadline end = Deadline.now();
+    /** Doubles until a batch succeeds. Guarded by the mutex. */
+    private long nextMs = MIN_MS;
+
+    boolean isActive() {
+        return !end.hasPassed();
+    }
+
+    void onSuccess() {
+        mutex.run(() -> nextMs = MIN_MS);
+    }
+
+    void onFailure() {
+        mutex.run(() -> {
+            if (!isActive()) {
+                end = Deadline.after(Duration.ofMillis(nextMs));
+                nextMs = Math.min(2 * nextMs, MAX_MS);
+            }
+        });
+    }
+}
