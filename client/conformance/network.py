@@ -155,6 +155,10 @@ class Exchange(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        if self.headers.get("transfer-encoding") == "chunked":
+            while size := int(self.rfile.readline(), 16):
+                body += self.rfile.read(size + 2)[:-2]
+            self.rfile.readline()
         headers = {name: self.headers[name] for name in ("authorization", "content-type") if name in self.headers}
         response = self.server.respond(self.command, self.path, body, headers)
         if response.status is None:
