@@ -69,60 +69,60 @@ fn table(prepare: fn(&mut Attempts)) -> String {
 #[test]
 fn rejection_of_a_first_attempt() {
     expect![[r#"
-                        Session   Session   Session   Session   Session   Session   Lease     Lease     Relay     Relay     Relay
-                        Read      Open      Acquire   Release   Write     WriteOnce Acquire   Write     Read      Acquire   Write
-        CONFLICT        no        no        no        no        no        no        no        no        no        no        no
-        STALE_REQUEST   no        no        no        no        no        no        no        no        no        no        no
-        SESSION_EXPIRED no        no        no        no        no        no        no        no        no        no        no
-        SESSION_UNKNOWN no        no        no        no        no        no        no        no        no        no        no
-        NOT_ATTACHED    attach    attach    attach    attach    attach    no        retry     retry     retry     retry     retry
-        NOT_LEADER      retry     retry     retry     retry     retry     no        retry     retry     retry     retry     retry
-        WRONG_CELL      no        no        no        no        no        no        no        no        no        no        no
-        NO_QUORUM       retry     retry     retry     retry     retry     no        retry     retry     retry     retry     retry
-        OUTCOME_UNKNOWN retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
-        OVERLOADED      retry     retry     retry     retry     retry     no        retry     retry     no@0      no@0      no@0
-        LIMIT           no        no        no        no        no        no        no        no        no        no        no
-        INVALID         no        no        no        no        no        no        no        no        no        no        no
-        DENIED          no        no        no        no        no        no        no        no        no        no        no
-        NO_SPACE        no@3      no@3      no@3      MAYBE@3   no@3      no        no@3      no@3      no        no        no
-        SHUTTING_DOWN   retry     retry     retry     retry     retry     no        retry     retry     retry     retry     retry
-        UNSUPPORTED     no        no        no        no        no        no        no        no        no        no        no
-        QUOTA_EXCEEDED  no@3      no        no        retry     no@3      no        no        retry     no        no        no
-        UNAUTHENTICATED no        no        no        no        no        no        no        no        no        no        no
-        MOVING          no@1      no@1      no@1      MAYBE@1   no@1      no        no@1      no@1      no@1      no@1      no@1
-        SESSION_MOVED   no        no        no        no        no        no        no        no        no        no        no
-        NOT_HOSTED      no        no        no        no        no        no        no        no        no        no        no
-        NO_DATA         no        no        no        no        no        no        no        no        no        no        no
+                        Session   Session   Session   Session   Session   Session   Lease     Lease     Relay     Relay     Relay     Batch     Batch
+                        Read      Open      Acquire   Release   Write     WriteOnce Acquire   Write     Read      Acquire   Write     Acquire   Write
+        CONFLICT        no        no        no        no        no        no        no        no        no        no        no        no        no
+        STALE_REQUEST   no        no        no        no        no        no        no        no        no        no        no        no        no
+        SESSION_EXPIRED no        no        no        no        no        no        no        no        no        no        no        no        no
+        SESSION_UNKNOWN no        no        no        no        no        no        no        no        no        no        no        no        no
+        NOT_ATTACHED    attach    attach    attach    attach    attach    no        retry     retry     retry     retry     retry     retry     retry
+        NOT_LEADER      retry     retry     retry     retry     retry     no        retry     retry     retry     retry     retry     retry     retry
+        WRONG_CELL      no        no        no        no        no        no        no        no        no        no        no        no        no
+        NO_QUORUM       retry     retry     retry     retry     retry     no        retry     retry     retry     retry     retry     retry     retry
+        OUTCOME_UNKNOWN retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry     retry     retry
+        OVERLOADED      retry     retry     retry     retry     retry     no        retry     retry     no@0      no@0      no@0      no        no
+        LIMIT           no        no        no        no        no        no        no        no        no        no        no        no        no
+        INVALID         no        no        no        no        no        no        no        no        no        no        no        no        no
+        DENIED          no        no        no        no        no        no        no        no        no        no        no        no        no
+        NO_SPACE        no@3      no@3      no@3      MAYBE@3   no@3      no        no@3      no@3      no        no        no        no        no
+        SHUTTING_DOWN   retry     retry     retry     retry     retry     no        retry     retry     retry     retry     retry     retry     retry
+        UNSUPPORTED     no        no        no        no        no        no        no        no        no        no        no        no        no
+        QUOTA_EXCEEDED  no@3      no        no        retry     no@3      no        no        retry     no        no        no        no        no
+        UNAUTHENTICATED no        no        no        no        no        no        no        no        no        no        no        no        no
+        MOVING          no@1      no@1      no@1      MAYBE@1   no@1      no        no@1      no@1      no@1      no@1      no@1      no        no
+        SESSION_MOVED   no        no        no        no        no        no        no        no        no        no        no        no        no
+        NOT_HOSTED      no        no        no        no        no        no        no        no        no        no        no        no        no
+        NO_DATA         no        no        no        no        no        no        no        no        no        no        no        no        no
     "#]].assert_eq(&table(|_| {}));
 }
 
 #[test]
 fn rejection_after_a_lost_reply() {
     expect![[r#"
-                        Session   Session   Session   Session   Session   Session   Lease     Lease     Relay     Relay     Relay
-                        Read      Open      Acquire   Release   Write     WriteOnce Acquire   Write     Read      Acquire   Write
-        CONFLICT        no        no        no        no        no        no        MAYBE     no        no        no        no
-        STALE_REQUEST   no        no        no        no        no        no        MAYBE     no        no        no        no
-        SESSION_EXPIRED no        no        no        no        no        no        MAYBE     no        no        no        no
-        SESSION_UNKNOWN no        no        no        no        no        no        MAYBE     no        no        no        no
-        NOT_ATTACHED    attach    attach    attach    attach    attach    MAYBE     retry     retry     retry     retry     retry
-        NOT_LEADER      retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
-        WRONG_CELL      no        no        no        no        no        no        no        no        no        no        no
-        NO_QUORUM       retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
-        OUTCOME_UNKNOWN retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
-        OVERLOADED      retry     retry     retry     retry     retry     MAYBE     retry     retry     no@0      MAYBE@0   MAYBE@0
-        LIMIT           no        MAYBE     no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        no        MAYBE
-        INVALID         no        no        no        no        no        no        MAYBE     no        no        no        no
-        DENIED          no        MAYBE     no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        no        MAYBE
-        NO_SPACE        no@3      MAYBE@3   MAYBE@3   MAYBE@3   MAYBE@3   MAYBE     MAYBE@3   MAYBE@3   no        MAYBE     MAYBE
-        SHUTTING_DOWN   retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry
-        UNSUPPORTED     no        no        no        no        no        no        MAYBE     no        no        no        no
-        QUOTA_EXCEEDED  no@3      retry     retry     retry     retry     MAYBE     retry     retry     no        MAYBE     MAYBE
-        UNAUTHENTICATED no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE
-        MOVING          no@1      MAYBE@1   MAYBE@1   MAYBE@1   MAYBE@1   MAYBE     MAYBE@1   MAYBE@1   no@1      MAYBE@1   MAYBE@1
-        SESSION_MOVED   no        no        no        no        no        no        MAYBE     no        no        no        no
-        NOT_HOSTED      no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE
-        NO_DATA         no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE
+                        Session   Session   Session   Session   Session   Session   Lease     Lease     Relay     Relay     Relay     Batch     Batch
+                        Read      Open      Acquire   Release   Write     WriteOnce Acquire   Write     Read      Acquire   Write     Acquire   Write
+        CONFLICT        no        no        no        no        no        no        MAYBE     no        no        no        no        no        no
+        STALE_REQUEST   no        no        no        no        no        no        MAYBE     no        no        no        no        no        no
+        SESSION_EXPIRED no        no        no        no        no        no        MAYBE     no        no        no        no        no        no
+        SESSION_UNKNOWN no        no        no        no        no        no        MAYBE     no        no        no        no        no        no
+        NOT_ATTACHED    attach    attach    attach    attach    attach    MAYBE     retry     retry     retry     retry     retry     retry     retry
+        NOT_LEADER      retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry     retry     retry
+        WRONG_CELL      no        no        no        no        no        no        no        no        no        no        no        no        no
+        NO_QUORUM       retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry     retry     retry
+        OUTCOME_UNKNOWN retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry     retry     retry
+        OVERLOADED      retry     retry     retry     retry     retry     MAYBE     retry     retry     no@0      MAYBE@0   MAYBE@0   MAYBE     MAYBE
+        LIMIT           no        MAYBE     no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        no        MAYBE     no        MAYBE
+        INVALID         no        no        no        no        no        no        MAYBE     no        no        no        no        no        no
+        DENIED          no        MAYBE     no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        no        MAYBE     no        MAYBE
+        NO_SPACE        no@3      MAYBE@3   MAYBE@3   MAYBE@3   MAYBE@3   MAYBE     MAYBE@3   MAYBE@3   no        MAYBE     MAYBE     MAYBE     MAYBE
+        SHUTTING_DOWN   retry     retry     retry     retry     retry     MAYBE     retry     retry     retry     retry     retry     retry     retry
+        UNSUPPORTED     no        no        no        no        no        no        MAYBE     no        no        no        no        no        no
+        QUOTA_EXCEEDED  no@3      retry     retry     retry     retry     MAYBE     retry     retry     no        MAYBE     MAYBE     MAYBE     MAYBE
+        UNAUTHENTICATED no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE     MAYBE     MAYBE
+        MOVING          no@1      MAYBE@1   MAYBE@1   MAYBE@1   MAYBE@1   MAYBE     MAYBE@1   MAYBE@1   no@1      MAYBE@1   MAYBE@1   MAYBE     MAYBE
+        SESSION_MOVED   no        no        no        no        no        no        MAYBE     no        no        no        no        no        no
+        NOT_HOSTED      no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE     MAYBE     MAYBE
+        NO_DATA         no        MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     MAYBE     no        MAYBE     MAYBE     MAYBE     MAYBE
     "#]].assert_eq(&table(Attempts::mark_in_doubt));
 }
 
