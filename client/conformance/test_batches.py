@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import json
+import re
 import threading
 import time
 from dataclasses import dataclass
@@ -337,12 +338,27 @@ def churn(worker, name, rounds):
 def test_client_falls_back_if_a_balancer_refuses_batches(cluster, start, name, program):
     with Recorder(cluster) as recorder, Front(cluster, program, recorder.address, refuses="-batch") as front:
         worker = connected(start(ttl=LONG_TTL, PROXY=front.address), name)
-        logged = worker.log.read_text()
         churn(worker, name, 10)
         # Without a pause, each of the 20 bursts would start with a batch.
         assert 0 < len(front.ports("acquire-batch") + front.ports("release-batch")) < 20
     assert not locks(cluster, name)
-    assert "retrying" not in worker.log.read_text().removeprefix(logged)
+    assert not re.search(r"\b40[34]\b", worker.log.read_text()), "the refusal was logged as a failure"
+
+
+@batching
+def test_releases_reveal_losses_behind_a_balancer_that_refuses_batches(cluster, path, worker, name):
+    for method in ("acquire-batch", "release-batch"):
+        path.faults[method] += [Response(403)] * 100
+    acquire_all(worker, name)
+    fences = expect_all(worker, "acquired")
+    path.batched("acquire")
+    revoked = IDS[-10:]
+    for id in revoked:
+        cluster.operate(f"revoke {name}/{id} {fences[id]} --force")
+    # The pause is over by then. A refused batch of releases would count as possibly executed.
+    time.sleep(4)
+    release_all(worker, revoked)
+    expect_all(worker, "error", revoked)
 
 
 @batching

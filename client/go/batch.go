@@ -152,7 +152,7 @@ func (b *batcher) join(r *request) *batchedCall {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	isBusy := b.isCollecting || b.requests > 0 || b.poll != nil && time.Since(b.polledAt) < batchDelayMax
-	if !isBusy || b.transport.batchPause.isActive() {
+	if !isBusy || !b.transport.batchPause.allows(b.method) {
 		return nil
 	}
 	call := &batchedCall{request: r, done: make(chan struct{})}
@@ -298,10 +298,11 @@ type batchPause struct {
 	endsAt   time.Time
 }
 
-func (p *batchPause) isActive() bool {
+// allows lets only acquires find out whether batches work again, because a release in a failed batch cannot reveal a loss.
+func (p *batchPause) allows(batch method) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.duration > 0 && time.Now().Before(p.endsAt)
+	return p.duration == 0 || batch == methodAcquireBatch && time.Now().After(p.endsAt)
 }
 
 func (p *batchPause) onResult(err error) {

@@ -80,8 +80,8 @@ pub(crate) fn acquired(acquired: Acquired) -> Result<v1::AcquireResponse, Proble
         },
         Acquired::Queued { position } => {
             let detail = "still queued, because one call waits for at most 10 s, and not at all in a batch. \
-                Repeat the same request to keep waiting. To give up, call `cancel`, or `release-lease` for a \
-                lease; otherwise the lock can still be granted";
+                To keep waiting, repeat the same call in a request of its own. To give up, call `cancel`, \
+                or `release-lease` for a lease; otherwise the lock can still be granted";
             v1::AcquireResponse { position, ..explained(Outcome::Queued, detail) }
         }
         Acquired::TimedOut { grace_left_ms: 0 } => {

@@ -46,8 +46,9 @@ export class BatchPause {
   #durationMs = 0;
   #endsAtMs = 0;
 
-  get isActive(): boolean {
-    return this.#durationMs > 0 && performance.now() < this.#endsAtMs;
+  /** Only acquires find out whether batches work again, because a release in a failed batch cannot reveal a loss. */
+  allows(method: BatchMethod): boolean {
+    return this.#durationMs === 0 || (method === "acquire-batch" && performance.now() >= this.#endsAtMs);
   }
 
   onSuccess(): void {
@@ -55,7 +56,7 @@ export class BatchPause {
   }
 
   onFailure(): void {
-    if (this.isActive) return;
+    if (!this.allows("acquire-batch")) return;
     this.#durationMs = Math.min(Math.max(2 * this.#durationMs, PAUSE_MS_MIN), PAUSE_MS_MAX);
     this.#endsAtMs = performance.now() + this.#durationMs;
   }
@@ -80,7 +81,7 @@ export class Batcher {
 
   /** Sends a first attempt. `order` is its request id, unless it gets one as it is encoded. */
   submit(peer: Peer, exchange: Exchange, order = 0): void {
-    if (this.#expectsOthers && !this.#pause.isActive) this.#join(peer, { exchange, order });
+    if (this.#expectsOthers && this.#pause.allows(this.#method)) this.#join(peer, { exchange, order });
     else this.#start(peer, exchange);
   }
 
@@ -127,7 +128,7 @@ export class Batcher {
   async #send(collection: Collection): Promise<void> {
     const { peer } = collection;
     const [first, second] = collection.calls;
-    if (!first || !second || this.#pause.isActive) {
+    if (!first || !second || !this.#pause.allows(this.#method)) {
       for (const { exchange } of this.#seal(collection)) this.#start(peer, exchange);
       return;
     }

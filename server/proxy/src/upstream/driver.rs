@@ -19,6 +19,7 @@ const COMMANDS_MAX: usize = 1_024;
 /// How long a leader may be unreachable before the first warning, and between later ones.
 const WARNING_MS: (u64, u64) = (3_000, 30_000);
 
+#[allow(clippy::large_enum_variant, reason = "most commands are submissions")]
 pub(super) enum Command {
     Submit { id: CallId, caller: Caller, operation: Operation, delivery: Delivery, sink: Sink },
     Abandon(CallId),

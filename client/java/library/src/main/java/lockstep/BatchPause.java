@@ -12,11 +12,13 @@ final class BatchPause {
 
     private final Mutex mutex = new Mutex();
     private volatile Deadline end = Deadline.now();
-    /** Doubles until a batch succeeds. Guarded by the mutex. */
-    private long nextMs = MIN_MS;
+    /** Doubles until a batch succeeds. Written under the mutex. */
+    private volatile long nextMs = MIN_MS;
 
-    boolean isActive() {
-        return !end.hasPassed();
+    /** Only acquires find out whether batches work again, because a release in a failed batch cannot reveal a loss. */
+    boolean allows(Method method) {
+        boolean hasFailed = nextMs > MIN_MS;
+        return end.hasPassed() && (method == Method.ACQUIRE || !hasFailed);
     }
 
     void onSuccess() {
@@ -25,7 +27,7 @@ final class BatchPause {
 
     void onFailure() {
         mutex.run(() -> {
-            if (!isActive()) {
+            if (end.hasPassed()) {
                 end = Deadline.after(Duration.ofMillis(nextMs));
                 nextMs = Math.min(2 * nextMs, MAX_MS);
             }

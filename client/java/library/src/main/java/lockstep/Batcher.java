@@ -118,7 +118,7 @@ final class Batcher {
         var ticket = new Ticket(id, body);
         calls.incrementAndGet();
         mutex.run(() -> {
-            if (!isCollecting && !isBusy() || transport.batchPause.isActive()) {
+            if (!isCollecting && !isBusy() || !transport.batchPause.allows(method)) {
                 sendAlone(ticket);
                 return;
             }
