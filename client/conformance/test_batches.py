@@ -346,17 +346,20 @@ def test_client_falls_back_if_a_balancer_refuses_batches(cluster, start, name, p
 
 
 @batching
-def test_releases_reveal_losses_behind_a_balancer_that_refuses_batches(cluster, path, worker, name):
+@pytest.mark.parametrize("has_tried_a_batch", [False, True])
+def test_releases_reveal_losses_if_batches_are_refused(cluster, path, worker, name, has_tried_a_batch):
     for method in ("acquire-batch", "release-batch"):
         path.faults[method] += [Response(403)] * 100
-    acquire_all(worker, name)
-    fences = expect_all(worker, "acquired")
-    path.batched("acquire")
-    revoked = IDS[-10:]
+    revoked = [f"revoked{i}" for i in range(10)]
+    fences = {id: worker.acquire(id, f"{name}/{id}") for id in revoked}
+    if has_tried_a_batch:
+        acquire_all(worker, name)
+        expect_all(worker, "acquired")
+        path.batched("acquire")
+        # This outlasts the pause after the refusal.
+        time.sleep(4)
     for id in revoked:
         cluster.operate(f"revoke {name}/{id} {fences[id]} --force")
-    # The pause is over by then. A refused batch of releases would count as possibly executed.
-    time.sleep(4)
     release_all(worker, revoked)
     expect_all(worker, "error", revoked)
 

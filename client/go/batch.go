@@ -296,21 +296,26 @@ type batchPause struct {
 	mu       sync.Mutex
 	duration time.Duration
 	endsAt   time.Time
+	// isWorking means that a batch has succeeded, and none has failed since.
+	isWorking bool
 }
 
-// allows lets only acquires find out whether batches work again, because a release in a failed batch cannot reveal a loss.
+// allows lets only acquires find out whether batches work, because a release in a failed batch cannot reveal a loss.
 func (p *batchPause) allows(batch method) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.duration == 0 || batch == methodAcquireBatch && time.Now().After(p.endsAt)
+	return p.isWorking || batch == methodAcquireBatch && time.Now().After(p.endsAt)
 }
 
 func (p *batchPause) onResult(err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if err == nil {
+		p.isWorking = true
 		p.duration = 0
+		p.endsAt = time.Time{}
 	} else if !errors.Is(err, pool.ErrNotSent) && time.Now().After(p.endsAt) {
+		p.isWorking = false
 		p.duration = min(max(2*p.duration, batchPauseMin), batchPauseMax)
 		p.endsAt = time.Now().Add(p.duration)
 	}

@@ -45,18 +45,22 @@ export class RepeatAloneError extends Error {
 export class BatchPause {
   #durationMs = 0;
   #endsAtMs = 0;
+  /** Whether a batch has succeeded, and none has failed since. */
+  #isWorking = false;
 
-  /** Only acquires find out whether batches work again, because a release in a failed batch cannot reveal a loss. */
+  /** Only acquires find out whether batches work, because a release in a failed batch cannot reveal a loss. */
   allows(method: BatchMethod): boolean {
-    return this.#durationMs === 0 || (method === "acquire-batch" && performance.now() >= this.#endsAtMs);
+    return this.#isWorking || (method === "acquire-batch" && performance.now() >= this.#endsAtMs);
   }
 
   onSuccess(): void {
+    this.#isWorking = true;
     this.#durationMs = 0;
   }
 
   onFailure(): void {
     if (!this.allows("acquire-batch")) return;
+    this.#isWorking = false;
     this.#durationMs = Math.min(Math.max(2 * this.#durationMs, PAUSE_MS_MIN), PAUSE_MS_MAX);
     this.#endsAtMs = performance.now() + this.#durationMs;
   }

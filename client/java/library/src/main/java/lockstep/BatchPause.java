@@ -12,20 +12,23 @@ final class BatchPause {
 
     private final Mutex mutex = new Mutex();
     private volatile Deadline end = Deadline.now();
-    /** Doubles until a batch succeeds. Written under the mutex. */
-    private volatile long nextMs = MIN_MS;
+    /** Doubles until a batch succeeds. Guarded by the mutex. */
+    private long nextMs = MIN_MS;
+    /** Whether the latest batch has succeeded. */
+    private volatile boolean isWorking;
 
-    /** Only acquires find out whether batches work again, because a release in a failed batch cannot reveal a loss. */
+    /** Only acquires find out whether batches work, because a release in a failed batch cannot reveal a loss. */
     boolean allows(Method method) {
-        boolean hasFailed = nextMs > MIN_MS;
-        return end.hasPassed() && (method == Method.ACQUIRE || !hasFailed);
+        return end.hasPassed() && (method == Method.ACQUIRE || isWorking);
     }
 
     void onSuccess() {
+        isWorking = true;
         mutex.run(() -> nextMs = MIN_MS);
     }
 
     void onFailure() {
+        isWorking = false;
         mutex.run(() -> {
             if (end.hasPassed()) {
                 end = Deadline.after(Duration.ofMillis(nextMs));
