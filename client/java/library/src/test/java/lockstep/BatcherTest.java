@@ -57,7 +57,7 @@ class BatcherTest {
             relay.isFrozen = false;
             assertFalse(results(releases).contains(false), "a release cleared an interrupt");
 
-            assertFalse(client.transport.batchPause.isActive(), "a batch failed");
+            assertTrue(client.transport.batchPause.allows(Method.ACQUIRE), "a batch failed");
             assertEquals(List.of(), warnings.containing("retrying"));
             for (int i = 0; i < CALLERS; i++) {
                 client.lock(NAME + "/" + i).acquire(ofSeconds(5)).close();
@@ -72,13 +72,13 @@ class BatcherTest {
              var client = server.clientBuilder().proxies(relay.address()).build();
              var warnings = new LoggedWarnings()) {
             relay.delayMs = 20;
-            for (int round = 0; round < 20 && !client.transport.batchPause.isActive(); round++) {
+            for (int round = 0; round < 20 && client.transport.batchPause.allows(Method.ACQUIRE); round++) {
                 results(results(acquireAll(client)).stream().map(hold -> spawn(() -> {
                     hold.close();
                     return null;
                 })).toList());
             }
-            assertTrue(client.transport.batchPause.isActive(), "no batch was refused");
+            assertFalse(client.transport.batchPause.allows(Method.ACQUIRE), "no batch was refused");
             assertEquals(List.of(), warnings.containing(""));
         }
     }
