@@ -251,20 +251,16 @@ impl Plan {
             plan.slow_nodes = timing.index(plan.nodes + 1);
         }
         plan.callers = SimRng::new(seed, Purpose::Proxies, u64::MAX).one_of(&[0, 0, 0, 0, 0, 0, 2, 5]);
-        if seed >= FIRST_SEED_WITH_MOVES
-            && seed % 4 == 3
-            && plan.cells > 1
-            && plan.watch_limits.node_bytes_max == limits.node_bytes_max
-        {
+        if seed % 4 == 3 && plan.cells > 1 && plan.watch_limits.node_bytes_max == limits.node_bytes_max {
             plan.movers = 2;
         }
-        plan.faults.upgrades = seed >= FIRST_SEED_WITH_UPGRADES && seed % 4 == 1;
+        plan.faults.upgrades = seed % 4 == 1;
         plan.handshake_cost = SimRng::new(seed, Purpose::Plan, 12).one_of(&[0, 0, MS, 20 * MS]);
         plan.shards_max = SimRng::new(seed, Purpose::Plan, 11).one_of(&[1, 4, 4]);
-        if seed >= FIRST_SEED_WITH_GROUPS && seed % 8 == 2 {
+        if seed % 8 == 2 {
             plan.draw_groups(&mut SimRng::new(seed, Purpose::Groups, u64::MAX));
         }
-        if seed >= FIRST_SEED_WITH_PARTITIONS && seed.is_multiple_of(5) {
+        if seed.is_multiple_of(5) {
             plan.partitions = SimRng::new(seed, Purpose::Partitions, 0).one_of(&[1, 3, 7, 12, 40]);
         }
         plan.draw_timers(&mut SimRng::new(seed, Purpose::Timed, u64::MAX));
@@ -620,15 +616,6 @@ impl Workload {
         self.think_mean = rng.one_of(&[1_000 * MS, 3_000 * MS]);
     }
 }
-
-/// Lower seeds move no namespaces, so that the seed hints of the other mutants stay valid.
-const FIRST_SEED_WITH_MOVES: u64 = 1_000;
-/// The same for upgrades. It is low enough for a search of `SEARCH_RUNS_MIN` seeds to reach their marks.
-const FIRST_SEED_WITH_UPGRADES: u64 = 540;
-/// The same for moves of cells.
-const FIRST_SEED_WITH_GROUPS: u64 = 460;
-/// The same for partitions.
-const FIRST_SEED_WITH_PARTITIONS: u64 = 350;
 
 /// The lock names that a cell's clients use.
 #[derive(Clone, Debug)]
