@@ -41,7 +41,7 @@ const BIND_TIMEOUT: Duration = Duration::from_millis(1000);
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Listens on `address` with SO_REUSEADDR. Blocks for up to 1 s while the address is in use. The kernel caps
-/// `backlog` at `net.core.somaxconn`.
+/// `backlog` at `net.core.somaxconn`. A listener on `[::]` also accepts IPv4.
 ///
 /// # Errors
 ///
@@ -50,7 +50,7 @@ pub fn listen(address: SocketAddr, backlog: u32, options: &SocketOptions) -> io:
     let socket = new_socket(address, options)?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
-        socket.set_only_v6(true)?;
+        socket.set_only_v6(false)?;
     }
     let backlog = i32::try_from(backlog).unwrap_or(i32::MAX);
     let deadline = Instant::now() + BIND_TIMEOUT;
@@ -104,13 +104,15 @@ fn new_socket(address: SocketAddr, options: &SocketOptions) -> io::Result<Socket
     Ok(socket)
 }
 
-/// Returns the socket's remote address.
+/// Returns the socket's remote address. That of an IPv4 peer is IPv4, also on an IPv6 socket.
 ///
 /// # Errors
 ///
 /// Fails if the socket is not connected or is not an IP socket.
 pub fn peer_address(socket: impl AsFd) -> io::Result<SocketAddr> {
-    ip_address(SockRef::from(&socket).peer_addr()?)
+    let mut address = ip_address(SockRef::from(&socket).peer_addr()?)?;
+    address.set_ip(address.ip().to_canonical());
+    Ok(address)
 }
 
 /// Returns the socket's local address, including the assigned port if it was bound to port 0.

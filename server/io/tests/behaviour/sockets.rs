@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use lockstep_io::net::{SocketOptions, listen, local_address, outgoing, peer_address};
 use lockstep_io::{Backend, Completion, Driver, RingConfig, Socket, Token};
 use lockstep_local::latency::latency_limit;
+use socket2::{Domain, SockRef, Type};
 
 use crate::{TIMEOUT, run_until, small_driver};
 
@@ -417,6 +418,18 @@ fn stopping_a_busy_receive_loses_no_data(backend: Backend) {
 fn poll_and_set_barrier(driver: &dyn Driver) -> bool {
     driver.completions().for_each(drop);
     driver.set_receive_barrier()
+}
+
+/// The mapped address behaves like `[::]`, but opens no port to the network.
+#[test]
+fn ipv6_listener_accepts_ipv4() {
+    lockstep_local::skip_unless!(socket2::Socket::new(Domain::IPV6, Type::STREAM, None));
+    let address = "[::ffff:127.0.0.1]:0".parse().unwrap();
+    let listener = listen(address, 1, &SocketOptions::default()).expect("listen");
+    let port = local_address(&listener).unwrap().port();
+    let client = TcpStream::connect(("127.0.0.1", port)).expect("connect");
+    let (accepted, _) = SockRef::from(&listener).accept().expect("accept");
+    assert_eq!(peer_address(&accepted).unwrap(), client.local_addr().unwrap());
 }
 
 #[test]
