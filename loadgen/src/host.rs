@@ -4,3 +4,4 @@ pub(crate) mod cgroup;
 pub(crate) mod environment;
 pub(crate) mod gauge;
 pub(crate) mod limits;
+pub(crate) mod other_load;

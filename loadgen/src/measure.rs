@@ -15,7 +15,7 @@ pub(crate) use self::fifo::{FifoChecker, Handoff};
 pub(crate) use self::grants::{ClientIndex, GrantChecker, Lease, NameIndex, Safety};
 pub(crate) use self::latency::{LATENCY_US_MAX, Latency, format_ms, format_us, histogram, ms};
 pub(crate) use self::monitor::{Gap, Monitor};
-pub(crate) use self::number::{format_count, grouped, rate, rounded, rounded_up};
+pub(crate) use self::number::{counted, format_count, grouped, rate, rounded, rounded_up};
 pub(crate) use self::phase::{Phase, PhaseReport, ScheduledPhase};
 pub(crate) use self::recovery::{Admission, Recovery};
 pub(crate) use self::tally::{Recorder, Tally};

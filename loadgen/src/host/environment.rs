@@ -10,7 +10,7 @@ use serde::Serialize;
 pub(crate) struct CpuTimes {
     busy: u64,
     steal: u64,
-    total: u64,
+    pub(super) total: u64,
     pub(crate) cores: u32,
 }
 

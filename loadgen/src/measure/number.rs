@@ -33,6 +33,14 @@ pub(crate) fn grouped(count: impl Into<u64>) -> String {
     text
 }
 
+/// Formats a count with its noun, as in `1 core` or `2,000 clients`.
+pub(crate) fn counted(count: impl Into<u64>, noun: &str) -> String {
+    match count.into() {
+        1 => format!("1 {noun}"),
+        count => format!("{} {noun}s", grouped(count)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -40,5 +48,10 @@ mod tests {
     #[test]
     fn thousands_are_separated() {
         assert_eq!([999_u64, 1_000, 1_234_567].map(grouped), ["999", "1,000", "1,234,567"]);
+    }
+
+    #[test]
+    fn nouns_agree_with_their_count() {
+        assert_eq!([1_u64, 2_000].map(|count| counted(count, "core")), ["1 core", "2,000 cores"]);
     }
 }

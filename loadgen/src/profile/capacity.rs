@@ -31,6 +31,7 @@ use crate::cluster::{caps, local, query};
 use crate::console::{progress, status};
 use crate::engine::Run;
 use crate::engine::fleet::Fleet;
+use crate::host::other_load::OtherLoad;
 use crate::measure::{Phase, ScheduledPhase, Timeline, format_us, grouped, rounded};
 use crate::report::Report;
 use crate::workload::load::Load;
@@ -144,9 +145,13 @@ pub(crate) fn run(
     if cluster.is_none() && options.metrics.is_empty() {
         progress("warning: without --metrics, no snapshot can be observed, so no rate can be confirmed");
     }
+    let other_load = OtherLoad::start();
     let proxy_run = proxies.map(|proxies| proxy_costs::measure(options, proxies)).transpose()?;
     let target = if proxies.is_some() { options.demand().peak_writes_per_second() } else { options.writes };
     let handshake_rate = HandshakeRate::measure(&population.fleet, options.time_scale)?;
+    if let Some(warning) = other_load.and_then(|load| load.warning()) {
+        progress(&format!("warning: {warning}"));
+    }
     let connections =
         Connections::new(handshake_rate, credentials().tls.is_some(), population.fleet.ttl_ms, &topology);
     let results = Results::new(target, slo_us, population, &topology, connections);
@@ -175,6 +180,9 @@ pub(crate) fn run(
         bench.results.plan_proxies(costs, options.demand());
     }
     bench.results.add_to(&mut report);
+    if let Some(warning) = other_load.and_then(|load| load.warning()) {
+        report.highlight("Warning:".to_owned(), warning);
+    }
     Ok(report)
 }
 
@@ -306,7 +314,8 @@ impl Bench<'_> {
     /// Shows progress until the phase has run for `duration_ms`.
     fn wait(&self, name: &str, phase: &ScheduledPhase, duration_ms: u64) -> anyhow::Result<()> {
         while let left_ms @ 1.. = phase.from.plus_ms(duration_ms).ms_since(clock::now()) {
-            let line = format!("{name}: {} writes/s, {} s left", grouped(phase.spec.rate), left_ms / 1_000);
+            let line =
+                format!("{name}: {} writes/s, {} s left", grouped(phase.spec.rate), left_ms.div_ceil(1_000));
             status(duration_ms.saturating_sub(left_ms), duration_ms, &line);
             self.sleep(left_ms.min(1_000))?;
         }

@@ -5,17 +5,16 @@ use std::fmt;
 use lockstep_local::summary::table;
 
 use super::{Check, Handshakes, Highlight, Report};
-use crate::measure::{Latency, PhaseReport, format_count, format_us, grouped};
+use crate::measure::{Latency, PhaseReport, counted, format_count, format_us, grouped};
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Report { name, clients, connections, cores, seconds, .. } = self;
         if *clients > 0 {
-            let clients = grouped(*clients);
-            writeln!(
-                f,
-                "{name}: {clients} clients on {connections} connections and {cores} cores, {seconds:.0} s"
-            )?;
+            let clients = counted(*clients, "client");
+            let connections = counted(*connections, "connection");
+            let cores = counted(*cores, "core");
+            writeln!(f, "{name}: {clients} on {connections} and {cores}, {seconds:.0} s")?;
         } else {
             writeln!(f, "{name}")?;
         }

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::HEADROOM;
 use super::proxy_costs::Costs;
-use crate::measure::{format_count, grouped, rounded_up};
+use crate::measure::{counted, format_count, grouped, rounded_up};
 use crate::profile::storm::connections::TTL_FRACTION;
 
 /// A library starts with one connection for keep-alives, and one for acquires.
@@ -215,11 +215,12 @@ impl ProxyPlan {
 impl fmt::Display for ProxyPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ProxyPlan { proxies, budget_mib, memory_gib, open_files, .. } = self;
-        let cores = self.demand.cores_per_proxy;
+        let threads = self.demand.cores_per_proxy;
+        let cores = counted(threads, "physical core");
         writeln!(
             f,
-            "Proxies: {proxies} machines, each with {cores} physical cores and {memory_gib} GiB of memory, if you \
-             set `--threads {cores} --memory-mib {budget_mib}` and allow {open_files} open files"
+            "Proxies: {proxies} machines, each with {cores} and {memory_gib} GiB of memory, if you \
+             set `--threads {threads} --memory-mib {budget_mib}` and allow {open_files} open files"
         )?;
         self.fmt_needs(f)?;
         self.fmt_fastest_deploy(f)?;
