@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
+use std::sync::Once;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
@@ -10,6 +11,8 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use lockstep_client::internal::is_endpoint;
 use lockstep_client::{Credentials, TlsOptions};
 use lockstep_inspect::cluster::{Cluster, TIMEOUT_MIN};
+
+use crate::output::print_stderr;
 
 /// Cluster connection options.
 #[derive(Args)]
@@ -62,12 +65,23 @@ impl DerefMut for ClusterArgs {
 impl FromArgMatches for ClusterArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let flags = ClusterFlags::from_arg_matches(matches)?;
-        Ok(ClusterArgs(Cluster::new(flags.endpoints, flags.timeout, flags.credentials.0)))
+        let mut cluster = Cluster::new(flags.endpoints, flags.timeout, flags.credentials.0);
+        cluster.on_silence = Some(report_silence);
+        Ok(ClusterArgs(cluster))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         Self::from_arg_matches(matches).map(|parsed| *self = parsed)
     }
+}
+
+/// Says what the command is waiting for. Only once, because some commands connect in a loop.
+fn report_silence(cluster: &Cluster) {
+    static REPORTED: Once = Once::new();
+    let endpoints = cluster.endpoints.join(", ");
+    let timeout = humantime::format_duration(cluster.timeout);
+    REPORTED
+        .call_once(|| print_stderr(&format!("no response from {endpoints} yet; trying for up to {timeout}")));
 }
 
 impl Args for ClusterArgs {

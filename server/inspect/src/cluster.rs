@@ -1,12 +1,13 @@
 //! Discovers a cluster from its endpoints, and queries its cells.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use lockstep_client::admin::{cluster_at, members_of};
 use lockstep_client::{Client, Config, Credentials, Error};
 use lockstep_wire::{CellId, ClusterId};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::text::pluralize;
 
@@ -14,6 +15,8 @@ use crate::text::pluralize;
 pub const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// Timeout for follow-up queries, when the user has already waited.
 pub const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the first contact may take before [`Cluster::on_silence`] is called.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// How to reach a cluster, and what discovery has learned about it.
 #[derive(Clone, Debug, Default)]
@@ -28,6 +31,8 @@ pub struct Cluster {
     pub id: ClusterId,
     /// Number of cells, set by discovery.
     pub cells: u16,
+    /// Called if discovery or a connection has had no response for 2 s. The attempt continues.
+    pub on_silence: Option<fn(&Cluster)>,
 }
 
 impl Cluster {
@@ -47,7 +52,7 @@ impl Cluster {
     ///
     /// Fails if no endpoint responds, or cell `only` does not exist.
     pub async fn discover(&mut self, only: Option<u16>) -> Result<Vec<CellId>, Error> {
-        let info = cluster_at(&self.endpoints, self.timeout, &self.credentials).await?;
+        let info = self.contact(cluster_at(&self.endpoints, self.timeout, &self.credentials)).await?;
         self.id = info.cluster;
         self.cells = info.cells;
         select_cells(self.cells, only)
@@ -99,7 +104,7 @@ impl Cluster {
     ///
     /// Fails if no endpoint responds.
     pub async fn connect(&self) -> Result<Client, Error> {
-        Client::connect(self.config()).await
+        self.contact(Client::connect(self.config())).await
     }
 
     /// Like [`Cluster::connect`], but the connection also serves the first call on the lock `name`.
@@ -109,8 +114,20 @@ impl Cluster {
     /// Also fails if the name is invalid.
     pub async fn connect_for(&self, name: &str) -> Result<Client, Error> {
         let client = Client::connect_lazy(self.config())?;
-        client.cell(name).await?;
+        self.contact(client.cell(name)).await?;
         Ok(client)
+    }
+
+    /// Awaits the first request to the cluster, and reports if it is slow.
+    async fn contact<T>(&self, request: impl Future<Output = T>) -> T {
+        let mut request = pin!(request);
+        if let Some(on_silence) = self.on_silence.filter(|_| self.timeout > SILENCE_MAX) {
+            match timeout(SILENCE_MAX, &mut request).await {
+                Ok(response) => return response,
+                Err(_) => on_silence(self),
+            }
+        }
+        request.await
     }
 
     fn config(&self) -> Config {

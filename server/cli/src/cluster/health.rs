@@ -27,7 +27,9 @@ pub struct HealthArgs {
     cluster: ClusterArgs,
 }
 
-pub(crate) async fn run(args: HealthArgs) -> Result<u8, Error> {
+pub(crate) async fn run(mut args: HealthArgs) -> Result<u8, Error> {
+    // A monitoring system reads only the report.
+    args.cluster.on_silence = None;
     // The rest of the timeout is for process startup and exit.
     let end = Instant::now() + args.cluster.timeout * 9 / 10;
     let mut health = match health::check(&args.cluster, args.cell).await {

@@ -66,7 +66,11 @@ fn help_template(root: &clap::Command) -> String {
 /// Parses a command line. A request for help or the version is returned as an error.
 pub(crate) fn parse(words: &[OsString]) -> Result<Command, clap::Error> {
     let mut root = definition();
-    let matches = root.try_get_matches_from_mut(words).map_err(abbreviate_input).map_err(explain_synonym)?;
+    let matches = root
+        .try_get_matches_from_mut(words)
+        .map_err(abbreviate_input)
+        .map_err(explain_synonym)
+        .map_err(|error| explain_separator(error, words))?;
     check_paths(&root, &matches)?;
     let mut leaf_name = "";
     let mut leaf = &matches;
@@ -131,12 +135,25 @@ fn explain_synonym(mut error: clap::Error) -> clap::Error {
     error
 }
 
+/// Says that a command must follow `--`. Clap takes its words for more lock names or for options.
+fn explain_separator(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    let Some(name @ ("lock" | "elect")) = subcommand_name(words) else { return error };
+    let is_misread = matches!(error.kind(), ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument);
+    if is_misread && !words.iter().any(|word| word == "--") {
+        let tip = format!("put `--` before the command, as in `lockstep {name} /ls/demo/job -- echo hi`");
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}
+
+/// Finds the subcommand even if parsing failed before it was reached.
+fn subcommand_name(words: &[OsString]) -> Option<&str> {
+    words.iter().skip(1).filter_map(|word| word.to_str()).find(|word| Command::has_subcommand(word))
+}
+
 /// Returns the exit code for an error from [`parse`]. Usage errors exit with 2, except under `health`.
 pub(crate) fn exit_code(words: &[OsString], error: &clap::Error) -> u8 {
-    // Parsing may have failed before it reached the subcommand.
-    let name =
-        words.iter().skip(1).filter_map(|word| word.to_str()).find(|word| Command::has_subcommand(word));
-    match name {
+    match subcommand_name(words) {
         _ if !error.use_stderr() => 0,
         Some("health") => exit::HEALTH_UNKNOWN,
         _ => exit::USAGE,
@@ -165,10 +182,12 @@ mod tests {
 
     /// Appends the help of a command's visible subcommands. Shared options appear only on the root.
     fn append_reference(parent: &clap::Command, path: &str, page: &mut String) {
+        let shared = ClusterArgs::augment_args(clap::Command::new("connection"));
         for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
             let path = format!("{path} {}", command.get_name());
             let shorten = |arg: clap::Arg| {
-                let is_shared = matches!(arg.get_help_heading(), Some("Connection options" | "TLS options"));
+                let is_shared = matches!(arg.get_help_heading(), Some("Connection options" | "TLS options"))
+                    && shared.get_arguments().any(|option| option.get_id() == arg.get_id());
                 let is_hidden = is_shared || arg.is_hide_set();
                 let takes_values = arg.get_action().takes_values();
                 arg.hide(is_hidden).hide_env_values(takes_values)
@@ -218,6 +237,19 @@ mod tests {
     fn backup_points_to_the_snapshot_command() {
         let error = parse(&["lockstep".into(), "backup".into()]).unwrap_err();
         assert!(error.to_string().contains("`lockstep snapshot --help`"), "{error}");
+    }
+
+    #[test]
+    fn command_without_separator_gets_a_tip() {
+        let has_tip = |line: &str| {
+            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            parse(&words).unwrap_err().to_string().contains("put `--` before the command")
+        };
+        assert!(has_tip("lockstep lock /ls/a/b echo hi"));
+        assert!(has_tip("lockstep lock /ls/a/b sh -c true"));
+        assert!(has_tip("lockstep elect /ls/a/b echo hi"));
+        assert!(!has_tip("lockstep lock /ls/a/b --bad -- echo hi"));
+        assert!(!has_tip("lockstep get /ls/a/b echo hi"));
     }
 
     #[test]

@@ -83,6 +83,17 @@ fn unreachable_cluster_has_distinct_exit_code() {
     }
 }
 
+#[test]
+fn unreachable_cluster_is_reported_before_the_timeout() {
+    let directory = directory();
+    let nowhere = free_port();
+    let cli = Cli::new(directory.path()).at(&[nowhere]);
+    let commands = ["status --timeout 1h", "list --timeout 1h", "lock /ls/a/b --timeout 1h -- true"];
+    for command in commands.map(|line| cli.spawn(line)) {
+        await_stderr(&command, &format!("no response from {nowhere} yet; trying for up to 1h"));
+    }
+}
+
 /// A partitioned holder kills its command in time, even if the command ignores SIGTERM.
 #[test]
 fn command_is_killed_before_lock_is_regranted() {
