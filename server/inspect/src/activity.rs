@@ -223,7 +223,7 @@ impl<'a> Activity<'a> {
             "EXPIRED/5M",
             "HOLDS",
             "WAITERS",
-            "OF-CELL",
+            "CELL-USAGE",
         ];
         let rows = self.loads.iter().take(rows_max).map(Load::columns);
         lines.extend(table::align([heading.map(str::to_owned)].into_iter().chain(rows), &[]));

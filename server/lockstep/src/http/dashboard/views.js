@@ -173,7 +173,7 @@ function namespaces(overview) {
     ['Expired, 5 min', (row) => count(row.expired_holders), '.number.wide'],
     ['Holds', (row) => count(row.holds), '.number'],
     ['Waiters', (row) => count(row.waits), '.number'],
-    ['Of cell', (row) => (row.name ? `${Math.round(100 * row.fullness)}%` : '–'), '.number.wide'],
+    ['Cell capacity used', (row) => (row.name ? `${Math.round(100 * row.fullness)}%` : '–'), '.number.wide'],
   ], 'No readable namespace is in use.'));
 }
 
