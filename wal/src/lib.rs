@@ -58,5 +58,5 @@ pub use recovery::{
 };
 pub use retention::RECOMMENDED_SEGMENTS;
 pub use scan::Visitor;
-pub use snapshot::{SnapshotDone, SnapshotOutcome};
+pub use snapshot::{DiskUsage, SnapshotDone, SnapshotOutcome};
 pub use superblock::Superblock;

@@ -182,10 +182,22 @@ impl Snapshots {
     }
 }
 
+/// The disk space that a log's files use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Size of all segments, in bytes.
+    pub segment_bytes: u64,
+    /// Size of all snapshots, in bytes.
+    pub snapshot_bytes: u64,
+}
+
 impl Log {
-    /// Returns the disk usage in bytes as `(segments, snapshots)`.
-    pub fn disk_bytes(&self) -> (u64, u64) {
-        (self.segments() * self.superblock.segment_bytes, self.snapshots.disk_bytes())
+    /// Returns the disk space that the log uses.
+    pub fn disk_usage(&self) -> DiskUsage {
+        DiskUsage {
+            segment_bytes: self.segments() * self.superblock.segment_bytes,
+            snapshot_bytes: self.snapshots.disk_bytes(),
+        }
     }
 
     /// Starts writing a snapshot of the cell, abandoning any that is in progress.

@@ -173,13 +173,16 @@ impl<S: Copy> Connections<S> {
         slots.filter_map(|(index, slot)| Some((id(slot.generation, index), slot.connection.as_ref()?)))
     }
 
-    /// Returns the number of client connections and of peer connections in either direction.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        self.iter().fold((0, 0), |(clients, peers), (_, connection)| match connection.stage {
-            Stage::Client { .. } => (clients + u64::from(connection.forwarded.is_none()), peers),
-            Stage::Peer { .. } | Stage::Link { .. } => (clients, peers + 1),
-            Stage::Handshake { .. } | Stage::Exchange | Stage::Closing => (clients, peers),
-        })
+    /// Number of clients that are connected to this shard directly.
+    pub(crate) fn clients_len(&self) -> usize {
+        self.iter()
+            .filter(|(_, it)| matches!(it.stage, Stage::Client { .. }) && it.forwarded.is_none())
+            .count()
+    }
+
+    /// Number of connections with other nodes, in either direction.
+    pub(crate) fn peers_len(&self) -> usize {
+        self.iter().filter(|(_, it)| matches!(it.stage, Stage::Peer { .. } | Stage::Link { .. })).count()
     }
 
     pub(crate) fn clients_of(&self, cell: CellId) -> Vec<ConnectionId> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use lockstep_core::raft::Stall;
 use lockstep_core::{CacheBytes, Cell, Histogram, LeaderStats, MemoryUse, Report, RequestTime, Span, Time};
+use lockstep_wal::DiskUsage;
 use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::frame::HEADER_BYTES;
 use lockstep_wire::request::{Kind, kind};
@@ -282,8 +283,10 @@ pub struct ShardStatus {
     pub metrics: ShardMetrics,
     /// The status of each cell.
     pub cells: Vec<CellStatus>,
-    /// Number of client connections, and of peer connections in either direction.
-    pub connections: (u64, u64),
+    /// Number of client connections, including those of proxies.
+    pub client_connections: u64,
+    /// Number of peer connections, in either direction.
+    pub peer_connections: u64,
     /// Number of client connections that are limited to a fair share of the input budget.
     pub throttled_connections: u64,
     /// Bytes sent to other nodes since startup, before encryption.
@@ -293,7 +296,7 @@ pub struct ShardStatus {
     /// Free bytes on the file system, measured every second.
     pub free_bytes: u64,
     /// Disk usage of the log and of snapshots.
-    pub disk_bytes: (u64, u64),
+    pub disk_usage: DiskUsage,
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use std::fmt;
 use lockstep_core::hello::Port;
 use lockstep_core::{Cell, Directory, Input, LogRead, Restore, SnapshotRead, Span, Time};
 use lockstep_wal::disk::DiskDone;
-use lockstep_wal::{AllocationError, Log, SnapshotDone, SnapshotOutcome};
+use lockstep_wal::{AllocationError, DiskUsage, Log, SnapshotDone, SnapshotOutcome};
 use lockstep_wire::{CellId, CellSet, NodeId, Term, mutant};
 
 use crate::barrier::Barriers;
@@ -132,14 +132,15 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             shard: self.config.shard,
             metrics: self.metrics.clone(),
             cells: self.cells().iter().map(|(id, cell)| CellStatus::new(own, *id, cell, self.now)).collect(),
-            connections: self.connections.counts(),
+            client_connections: self.connections.clients_len() as u64,
+            peer_connections: self.connections.peers_len() as u64,
             throttled_connections: self.deferred.throttled().count() as u64,
             forwarded_clients: self.connections.forwarded_len() as u64,
             is_stopping: self.is_stopping(),
             peer_bytes: self.connections.peer_bytes,
             is_low_on_space: self.log.log().is_low_on_space(),
             free_bytes: self.log.free_bytes(),
-            disk_bytes: self.log.log().disk_bytes(),
+            disk_usage: self.log.log().disk_usage(),
         }
     }
 
@@ -342,7 +343,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     fn deliver_durable(&mut self, host: &mut impl Host<Socket = S>) -> Result<(), ShardExit> {
         self.log.check()?;
         if self.log.poll_allocation_change() {
-            let (segment_bytes, snapshot_bytes) = self.log.log().disk_bytes();
+            let DiskUsage { segment_bytes, snapshot_bytes } = self.log.log().disk_usage();
             let error = self.log.log().allocation_error();
             host.log(match error {
                 Some(AllocationError::NoSpace) => LogEvent::NoSpace { segment_bytes, snapshot_bytes },

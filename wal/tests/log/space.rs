@@ -86,7 +86,7 @@ fn small_disk_is_never_filled_by_the_log_alone() {
             harness.entries(CELL, 1, index..=index, 60_000);
             assert!(!harness.log.is_low_on_space(), "{segments} segments, entry {index}");
             snapshot_if_due(&mut harness, index);
-            used = used.max(harness.log.disk_bytes().0 / SEGMENT_BYTES_MIN);
+            used = used.max(harness.log.disk_usage().segment_bytes / SEGMENT_BYTES_MIN);
         }
         assert!(used <= segments / 2 + 1, "{used} of {segments}: the rest is for snapshots");
         assert!(harness.log.snapshots(CELL).count() > 0);
@@ -112,7 +112,10 @@ fn full_log_resumes_after_snapshot() {
     harness.disk.set_capacity(u64::MAX);
     harness.log.update_free_space(u64::MAX);
     fill(&mut harness, next + 200, |harness| harness.snapshot_due().is_some());
-    assert!(harness.log.disk_bytes().0 > 8 * SEGMENT_BYTES_MIN, "the full snapshot interval is restored");
+    assert!(
+        harness.log.disk_usage().segment_bytes > 8 * SEGMENT_BYTES_MIN,
+        "the full snapshot interval is restored"
+    );
 }
 
 #[test]

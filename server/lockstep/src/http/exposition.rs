@@ -91,10 +91,10 @@ impl Collector for NodeCollector {
         cells.encode(out, "cell_hosted", "Whether a responsive shard of this node runs the cell.", gauge)?;
         let node = Series::of(&self.shards);
         let kinds = node.split("kind", |shards| {
-            let counts = shards.iter().map(|it| it.shard.connections);
+            let clients: u64 = shards.iter().map(|it| it.shard.client_connections).sum();
+            let members = shards.iter().map(|it| it.shard.peer_connections).sum();
             let proxies = shards.iter().flat_map(|it| &it.shard.cells).map(|it| it.proxy_connections).sum();
-            let clients = counts.clone().map(|it| it.0).sum::<u64>().saturating_sub(proxies);
-            [("client", clients), ("proxy", proxies), ("member", counts.map(|it| it.1).sum())]
+            [("client", clients.saturating_sub(proxies)), ("proxy", proxies), ("member", members)]
         });
         kinds.encode(out, "connections", "Open connections.", gauge)?;
         let is_lost = Series::of(self.handle.ingress.is_directory_lost());
@@ -201,8 +201,10 @@ fn encode_shards(out: &mut DescriptorEncoder<'_>, shards: &Series<&StatusReport>
     shards.encode(out, "wal_space_available_bytes", "Free space on the WAL's file system.", |it| {
         gauge(it.shard.free_bytes)
     })?;
-    let kinds =
-        shards.split("kind", |it| [("wal", it.shard.disk_bytes.0), ("snapshots", it.shard.disk_bytes.1)]);
+    let kinds = shards.split("kind", |it| {
+        let usage = it.shard.disk_usage;
+        [("wal", usage.segment_bytes), ("snapshots", usage.snapshot_bytes)]
+    });
     kinds.encode(out, "disk_bytes", "Disk space used by the shard.", gauge)
 }
 

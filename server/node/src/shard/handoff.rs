@@ -173,14 +173,15 @@ mod tests {
             shard: 0,
             metrics: ShardMetrics::default(),
             cells: Vec::new(),
-            connections: (0, 0),
+            client_connections: 0,
+            peer_connections: 0,
             throttled_connections: 0,
             forwarded_clients: 0,
             is_stopping: false,
             peer_bytes: 0,
             is_low_on_space: false,
             free_bytes: 0,
-            disk_bytes: (0, 0),
+            disk_usage: lockstep_wal::DiskUsage::default(),
         });
         assert!(mailbox.request_status(Duration::ZERO).is_none());
     }

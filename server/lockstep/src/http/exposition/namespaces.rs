@@ -64,7 +64,8 @@ fn count_workers(namespace: &NamespaceReport) -> [(&'static str, u64); Condition
     let mut counts = Condition::ALL.map(|condition| (condition.name(), 0));
     for registration in &namespace.registrations {
         if let Some((_, value)) = workers::parse(&registration.lock, &registration.value) {
-            counts[Condition::of(&value, registration.is_late) as usize].1 += 1;
+            let (_, count) = &mut counts[Condition::of(&value, registration.is_late) as usize];
+            *count += 1;
         }
     }
     counts
@@ -73,6 +74,7 @@ fn count_workers(namespace: &NamespaceReport) -> [(&'static str, u64); Condition
 /// Merges each two buckets, because they would otherwise be most of a namespace's series.
 fn coarse_durations(histogram: &Histogram) -> ConstHistogram {
     let ConstHistogram { sum, buckets } = durations(histogram);
-    let merged = buckets.as_chunks().0.iter().map(|[(_, lower), (bound, upper)]| (*bound, lower + upper));
+    let (pairs, _) = buckets.as_chunks();
+    let merged = pairs.iter().map(|[(_, lower), (bound, upper)]| (*bound, lower + upper));
     ConstHistogram { sum, buckets: merged.collect() }
 }
