@@ -102,6 +102,7 @@ pub(super) struct Harness {
     correlations: u64,
     open: BTreeSet<(ConnectionId, Correlation)>,
     replies: BTreeMap<ConnectionId, Vec<String>>,
+    last_frames: BTreeMap<ConnectionId, Vec<u8>>,
 }
 
 impl Harness {
@@ -176,6 +177,7 @@ impl Harness {
             correlations: 0,
             open: BTreeSet::new(),
             replies: BTreeMap::new(),
+            last_frames: BTreeMap::new(),
         }
     }
 
@@ -481,6 +483,21 @@ impl Harness {
         self.take_replies(connection)
     }
 
+    /// Like [`Harness::call`] for a request with one reply, which `read` receives in its decoded form.
+    pub(super) fn call_with<T>(
+        &mut self,
+        connection: ConnectionId,
+        request: Request<'_>,
+        read: impl FnOnce(Reply<'_>) -> T,
+    ) -> T {
+        self.last_frames.remove(&connection);
+        self.call(connection, request);
+        let mut assembler = Assembler::default();
+        let mut input = &self.last_frames[&connection][..];
+        let frame = assembler.next(&mut input, REPLY_FRAME_BYTES_MAX).unwrap().unwrap();
+        read(Reply::decode(&frame).unwrap())
+    }
+
     /// Delivers a frame that failed to decode or is addressed to another cell.
     pub(super) fn send_malformed(
         &mut self,
@@ -656,6 +673,7 @@ impl Harness {
             if reply.status() != Status::Queued && !matches!(reply, Reply::Changes(_)) {
                 self.open.remove(&call);
             }
+            self.last_frames.insert(connection, bytes.to_vec());
             text::reply(&reply)
         };
         self.replies.entry(connection).or_default().push(line);

@@ -1,48 +1,93 @@
 //! Paginated listings.
 
-use lockstep_wire::SessionId;
-use lockstep_wire::list::{List, ListTarget};
-use lockstep_wire::reply::EndReason;
+use lockstep_wire::list::{List, ListRows, ListTarget, SessionRow};
+use lockstep_wire::reply::{EndReason, Reply};
 use lockstep_wire::request::{Acquire, Mode, Request};
+use lockstep_wire::{RequestId, SessionId};
 
 use super::harness::Harness;
 use super::requests::{acquire, cancel, mutation};
+use super::text;
 use crate::{ConnectionId, Input};
 
 const NAME: &str = "/ls/a/b";
 
-/// Fetches one page and returns its words and the next cursor.
-pub(super) fn page(
-    harness: &mut Harness,
-    reader: ConnectionId,
-    kind: ListTarget<'_>,
-    after: &[u8],
-) -> (Vec<String>, Vec<u8>) {
-    let replies = harness.call(reader, Request::List(List { target: kind, after }));
-    let (rows, next) = replies[0].rsplit_once(" next=").expect("the reply is a list page");
-    let rows = rows.strip_prefix("OK:").expect("the reply is a list page");
-    let next = next.as_bytes().chunks(2).map(|digits| {
-        u8::from_str_radix(std::str::from_utf8(digits).unwrap(), 16).expect("the cursor is hex")
-    });
-    (rows.split(' ').filter(|word| !word.is_empty()).map(str::to_owned).collect(), next.collect())
+/// One page of a listing.
+struct Fetched<T> {
+    rows: Vec<T>,
+    next: Vec<u8>,
 }
 
-/// Fetches the words of all pages, calling `between` after the first page.
-pub(super) fn all_pages(
+/// Copies what a test needs from the rows of a page.
+type Extract<T> = fn(ListRows<'_>) -> Vec<T>;
+
+fn fetch<T>(harness: &mut Harness, reader: ConnectionId, list: List<'_>, extract: Extract<T>) -> Fetched<T> {
+    harness.call_with(reader, Request::List(list), |reply| {
+        let Reply::Page(page) = reply else { panic!("not a page: {reply:?}") };
+        Fetched { rows: extract(page.rows), next: page.next.to_vec() }
+    })
+}
+
+/// Fetches a listing that has only one page.
+pub(super) fn only_page<T>(
     harness: &mut Harness,
     reader: ConnectionId,
-    kind: ListTarget<'_>,
+    target: ListTarget<'_>,
+    extract: Extract<T>,
+) -> Vec<T> {
+    let page = fetch(harness, reader, List { target, after: &[] }, extract);
+    assert!(page.next.is_empty(), "expected one page");
+    page.rows
+}
+
+/// Fetches a listing that has several pages, calling `between` after the first.
+pub(super) fn all_pages<T>(
+    harness: &mut Harness,
+    reader: ConnectionId,
+    target: ListTarget<'_>,
+    extract: Extract<T>,
     between: impl FnOnce(&mut Harness),
-) -> Vec<String> {
-    let (mut words, mut next) = page(harness, reader, kind, &[]);
+) -> Vec<T> {
+    let Fetched { mut rows, mut next } = fetch(harness, reader, List { target, after: &[] }, extract);
     assert!(!next.is_empty(), "expected more than one page");
     between(harness);
     while !next.is_empty() {
-        let (more, cursor) = page(harness, reader, kind, &next);
-        words.extend(more);
-        next = cursor;
+        let page = fetch(harness, reader, List { target, after: &next }, extract);
+        rows.extend(page.rows);
+        next = page.next;
     }
-    words
+    rows
+}
+
+/// The text of each row.
+pub(super) fn lines(rows: ListRows<'_>) -> Vec<String> {
+    text::rows(&rows)
+}
+
+fn lock_names(rows: ListRows<'_>) -> Vec<String> {
+    let ListRows::Locks(rows) = rows else { panic!("not locks: {rows:?}") };
+    rows.iter().map(|row| row.name.to_owned()).collect()
+}
+
+fn grant_times(rows: ListRows<'_>) -> Vec<u64> {
+    let ListRows::Locks(rows) = rows else { panic!("not locks: {rows:?}") };
+    rows.iter().map(|row| row.since_ms).collect()
+}
+
+/// The session of each holder or waiter.
+fn claimants(rows: ListRows<'_>) -> Vec<SessionId> {
+    if let ListRows::Holders(rows) = rows {
+        assert!(rows.iter().all(|row| row.acquire_id == RequestId(1)));
+        return rows.iter().map(|row| row.session).collect();
+    }
+    let ListRows::Waiters(rows) = rows else { panic!("not holders or waiters: {rows:?}") };
+    assert!(rows.iter().all(|row| row.acquire_id == RequestId(1)));
+    rows.iter().map(|row| row.session).collect()
+}
+
+fn session_rows(rows: ListRows<'_>) -> Vec<SessionRow<'static>> {
+    let ListRows::Sessions(rows) = rows else { panic!("not sessions: {rows:?}") };
+    rows.iter().map(|row| SessionRow { client_id: "", principal: "", ..row }).collect()
 }
 
 fn count(number: u64) -> impl Iterator<Item = u64> {
@@ -70,17 +115,15 @@ fn locks_are_listed_by_name_below_a_path() {
         harness.call(client, acquire(session, 1, name, 0));
     }
     let listed = |harness: &mut Harness, path| {
-        let words = all_pages(harness, client, ListTarget::Locks { path }, |_| {});
-        words.into_iter().filter(|word| word.starts_with('/')).collect::<Vec<String>>()
+        all_pages(harness, client, ListTarget::Locks { path }, lock_names, |_| {})
     };
     let below: Vec<String> = std::iter::once(&names[150]).chain(&names[..150]).cloned().collect();
     assert_eq!(listed(&mut harness, "/ls/a/team"), below);
     assert_eq!(listed(&mut harness, "").len(), 153);
     assert_eq!(listed(&mut harness, "/ls/a").len(), 153);
-    let (one, next) = page(&mut harness, client, ListTarget::Locks { path: "/ls/a/other" }, &[]);
-    assert_eq!((one.join(" "), next.len()), ("/ls/a/other 1+0 by \"client\" since 0".to_owned(), 0));
-    let (none, _) = page(&mut harness, client, ListTarget::Locks { path: "/ls/a/oth" }, &[]);
-    assert_eq!(none.len(), 0);
+    let one = only_page(&mut harness, client, ListTarget::Locks { path: "/ls/a/other" }, lines);
+    assert_eq!(one, ["/ls/a/other 1+0 by \"client\" since 0"]);
+    assert!(only_page(&mut harness, client, ListTarget::Locks { path: "/ls/a/oth" }, lines).is_empty());
 }
 
 #[test]
@@ -89,14 +132,12 @@ fn waiters_are_not_skipped_when_queue_changes() {
     let client = harness.connect(1);
     let sessions = contend(&mut harness, client, 300, Mode::Exclusive);
     // Cancel some waiters from the first page, including its last row.
-    let words = all_pages(&mut harness, client, ListTarget::Waiters { name: NAME }, |harness| {
+    let waiters = all_pages(&mut harness, client, ListTarget::Waiters { name: NAME }, claimants, |harness| {
         for at in [3, 60, 128] {
             harness.call(client, cancel(sessions[at], 2, 1));
         }
     });
-    let shown: Vec<&String> = words.iter().filter(|word| word.contains('/')).collect();
-    let expected: Vec<String> = sessions[1..].iter().map(|session| format!("{session}/1")).collect();
-    assert_eq!(shown, expected.iter().collect::<Vec<_>>());
+    assert_eq!(waiters, sessions[1..]);
 }
 
 #[test]
@@ -107,15 +148,14 @@ fn holders_are_not_skipped_when_cursor_hold_ends() {
     harness.call(client, acquire(first, 1, NAME, 0));
     let sessions = contend(&mut harness, client, 300, Mode::Permits(500));
     harness.call(client, cancel(first, 2, 1));
-    let words = all_pages(&mut harness, client, ListTarget::Holders { name: NAME }, |_| {});
-    let expected: Vec<String> = sessions.iter().map(|session| format!("{session}/1")).collect();
-    assert_eq!(words, expected);
-    let mut words = all_pages(&mut harness, client, ListTarget::Holders { name: NAME }, |harness| {
+    let target = ListTarget::Holders { name: NAME };
+    assert_eq!(all_pages(&mut harness, client, target, claimants, |_| {}), sessions);
+    let mut holders = all_pages(&mut harness, client, target, claimants, |harness| {
         harness.call(client, cancel(sessions[127], 2, 1));
     });
-    words.sort_unstable_by_key(|word| word.split('/').next().unwrap().parse::<u64>().unwrap());
-    words.dedup();
-    assert_eq!(words, expected);
+    holders.sort_unstable();
+    holders.dedup();
+    assert_eq!(holders, sessions);
 }
 
 #[test]
@@ -125,26 +165,18 @@ fn sessions_and_claims_are_listed_by_id() {
     let sessions = contend(&mut harness, client, 200, Mode::Exclusive);
     harness.call(client, Request::CloseSession { session: sessions[5] });
     harness.advance(700);
-    let words = all_pages(&mut harness, client, ListTarget::Sessions, |_| {});
-    let rows: Vec<&[String]> = words.chunks(4).collect();
-    let ids: Vec<&String> = rows.iter().map(|row| &row[0]).collect();
-    let expected: Vec<String> = sessions
-        .iter()
-        .enumerate()
-        .filter(|(at, _)| *at != 5)
-        .map(|(_, session)| session.to_string())
-        .collect();
-    assert_eq!(ids, expected.iter().collect::<Vec<_>>());
-    assert_eq!((&*rows[0][1], &*rows[1][1]), ("1+0", "0+1"));
-    let silence: u64 = rows[198][3].parse().unwrap();
-    assert!((700..900).contains(&silence), "{silence}");
+    let rows = all_pages(&mut harness, client, ListTarget::Sessions, session_rows, |_| {});
+    let ids: Vec<SessionId> = rows.iter().map(|row| row.session).collect();
+    assert_eq!(ids, [&sessions[..5], &sessions[6..]].concat());
+    assert!(matches!(rows[0], SessionRow { holds: 1, waits: 0, .. }), "{:?}", rows[0]);
+    assert!(matches!(rows[1], SessionRow { holds: 0, waits: 1, .. }), "{:?}", rows[1]);
+    assert!((700..900).contains(&rows[198].silence_ms), "{:?}", rows[198]);
 
     let busy = sessions[0];
     for id in 2..=60 {
         harness.call(client, acquire(busy, id, &format!("/ls/a/{id}"), 0));
     }
-    let (claims, next) = page(&mut harness, client, ListTarget::Claims { session: busy }, &[]);
-    assert_eq!((claims.len(), next.len()), (120, 0));
+    assert_eq!(only_page(&mut harness, client, ListTarget::Claims { session: busy }, lines).len(), 60);
     let replies = harness.call(
         client,
         Request::List(List { target: ListTarget::Claims { session: sessions[5] }, after: &[] }),
@@ -181,8 +213,7 @@ fn grant_time_comes_from_leader_clock() {
     harness.call(client, acquire(session, 2, "/ls/a/2", 0));
     harness.advance(700);
     harness.call(client, acquire(session, 3, "/ls/a/3", 0));
-    let (rows, _) = page(&mut harness, client, ListTarget::Locks { path: "/ls/a" }, &[]);
-    let since: Vec<u64> = rows.iter().filter_map(|word| word.parse().ok()).collect();
+    let since = only_page(&mut harness, client, ListTarget::Locks { path: "/ls/a" }, grant_times);
     assert!(since[0] >= 1_000_000 && since[1] == since[0] + 400 && since[2] >= since[0] + 1_000, "{since:?}");
     assert_eq!(harness.count(leader, "tick"), 3);
     harness.advance(5_000);

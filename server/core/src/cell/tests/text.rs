@@ -121,7 +121,7 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
         Reply::Session(session) => format!("{status} claims {}", session.claims_total),
         Reply::Page(page) => {
             let next: String = page.next.iter().map(|byte| format!("{byte:02x}")).collect();
-            format!("{status}:{} next={next}", rows(&page.rows))
+            format!("{status}:{} next={next}", spaced(rows(&page.rows)))
         }
         Reply::Status(view) if view.in_grace_period => {
             format!(
@@ -151,36 +151,34 @@ pub(super) fn reply(reply: &Reply<'_>) -> String {
     }
 }
 
-fn rows(rows: &ListRows<'_>) -> String {
+/// One line per row. An overview is a single row.
+pub(super) fn rows(rows: &ListRows<'_>) -> Vec<String> {
     match rows {
         ListRows::Locks(rows) => rows
             .iter()
             .map(|row| {
                 let LockRow { name, holders, waiters, client_id, since_ms, .. } = row;
-                format!(" {name} {holders}+{waiters} by {client_id:?} since {since_ms}")
+                format!("{name} {holders}+{waiters} by {client_id:?} since {since_ms}")
             })
             .collect(),
         ListRows::Holders(rows) => {
-            rows.iter().map(|row| format!(" {}/{}", row.session, row.acquire_id)).collect()
+            rows.iter().map(|row| format!("{}/{}", row.session, row.acquire_id)).collect()
         }
         ListRows::Waiters(rows) => {
-            rows.iter().map(|row| format!(" {}. {}/{}", row.position, row.session, row.acquire_id)).collect()
+            rows.iter().map(|row| format!("{}. {}/{}", row.position, row.session, row.acquire_id)).collect()
         }
         ListRows::Sessions(rows) => rows
             .iter()
-            .map(|row| format!(" {} {}+{} silent {}", row.session, row.holds, row.waits, row.silence_ms))
+            .map(|row| format!("{} {}+{} silent {}", row.session, row.holds, row.waits, row.silence_ms))
             .collect(),
-        ListRows::Claims(rows) => {
-            rows.iter().map(|row| format!(" {} {}", row.acquire_id, row.name)).collect()
-        }
+        ListRows::Claims(rows) => rows.iter().map(|row| format!("{} {}", row.acquire_id, row.name)).collect(),
         ListRows::Diagnosis(findings) => diagnosis(findings),
     }
 }
 
-fn diagnosis(findings: &Findings<'_>) -> String {
-    let waits = |rows: Rows<'_, BlockedRow<'_>>| -> String {
-        let wait =
-            |row: BlockedRow<'_>| format!(" {}@{}+{}", row.acquire_id, row.lock.name, row.lock.waiters);
+fn diagnosis(findings: &Findings<'_>) -> Vec<String> {
+    let waits = |rows: Rows<'_, BlockedRow<'_>>| -> Vec<String> {
+        let wait = |row: BlockedRow<'_>| format!("{}@{}+{}", row.acquire_id, row.lock.name, row.lock.waiters);
         rows.iter().map(wait).collect()
     };
     match *findings {
@@ -189,27 +187,32 @@ fn diagnosis(findings: &Findings<'_>) -> String {
             .iter()
             .map(|row| match row.end {
                 Some((reason, ended_ms)) => {
-                    format!(" -{}:{}:{}", row.acquire_id, reason.name(), ended_ms - row.since_ms)
+                    format!("-{}:{}:{}", row.acquire_id, reason.name(), ended_ms - row.since_ms)
                 }
-                None => format!(" +{}", row.acquire_id),
+                None => format!("+{}", row.acquire_id),
             })
             .collect(),
         Findings::Registrations(rows) => rows
             .iter()
-            .map(|row| format!(" {}{}", row.lock, if row.is_late() { ":late" } else { "" }))
+            .map(|row| format!("{}{}", row.lock, if row.is_late() { ":late" } else { "" }))
             .collect(),
-        Findings::Overview(it) => format!(
-            " contended{}, blocked{}, late{}, namespaces{}{}",
-            waits(it.contended),
-            waits(it.blocked),
+        Findings::Overview(it) => vec![format!(
+            "contended{}, blocked{}, late{}, namespaces{}{}",
+            spaced(waits(it.contended)),
+            spaced(waits(it.blocked)),
             it.late.iter().map(|row| format!(" {}", row.session)).collect::<String>(),
             it.namespaces
                 .iter()
                 .map(|row| format!(" {}:{}+{}", row.namespace, row.holds, row.waits))
                 .collect::<String>(),
             if it.is_partial { ", partial" } else { "" },
-        ),
+        )],
     }
+}
+
+/// Concatenates lines, with a space before each.
+fn spaced(lines: Vec<String>) -> String {
+    lines.into_iter().map(|line| format!(" {line}")).collect()
 }
 
 fn change(change: &Change<'_>) -> String {

@@ -6,7 +6,7 @@ use lockstep_wire::request::{Acquire, Mode};
 
 use super::*;
 use crate::NamespaceReport;
-use crate::cell::tests::lists::{all_pages, page};
+use crate::cell::tests::lists::{all_pages, lines, only_page};
 
 fn scrape(harness: &Harness, node: u16, name: &str) -> Option<Vec<NamespaceReport>> {
     let transport =
@@ -115,11 +115,11 @@ fn registrations_are_paged_filtered_and_show_silence() {
         harness.call(ops, Request::Acquire(Acquire { mode, value: value.as_bytes(), ..exclusive }));
     }
     let target = ListTarget::Diagnosis(Topic::Registrations { path: "" });
-    assert_eq!(all_pages(&mut harness, ops, target, |_| {}).len(), 131);
-    assert_eq!(page(&mut harness, shop, target, &[]).0, [JOB]);
+    assert_eq!(all_pages(&mut harness, ops, target, lines, |_| {}).len(), 131);
+    assert_eq!(only_page(&mut harness, shop, target, lines), [JOB]);
     harness.advance(6_000);
-    assert_eq!(page(&mut harness, shop, target, &[]).0, [format!("{JOB}:late")]);
+    assert_eq!(only_page(&mut harness, shop, target, lines), [format!("{JOB}:late")]);
     assert!(matches!(&report(&harness, "shop").registrations[..], [only] if only.is_late));
     harness.advance(6_000);
-    assert!(page(&mut harness, shop, target, &[]).0.is_empty());
+    assert!(only_page(&mut harness, shop, target, lines).is_empty());
 }

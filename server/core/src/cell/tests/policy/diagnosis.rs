@@ -6,13 +6,13 @@ use lockstep_wire::request::{Acquire, Mode};
 
 use super::*;
 use crate::cell::reads::diagnosis::SCANS_MAX;
-use crate::cell::tests::lists::{all_pages, page};
+use crate::cell::tests::lists::{all_pages, lines, only_page};
 
 const BLOCKED: ListTarget<'_> = ListTarget::Diagnosis(Topic::Blocked { path: "" });
 
 fn overview(harness: &mut Harness, principal: &str, path: &str) -> String {
     let reader = harness.login(principal);
-    page(harness, reader, ListTarget::Diagnosis(Topic::Overview { path }), &[]).0.join(" ")
+    only_page(harness, reader, ListTarget::Diagnosis(Topic::Overview { path }), lines).concat()
 }
 
 #[test]
@@ -62,8 +62,8 @@ fn work_is_bounded_and_paging_finds_the_rest() {
         "contended, blocked, late, namespaces shop:1+1, partial"
     );
     assert!(harness.cell(1).table().scanned() - before < 2 * SCANS_MAX + 16);
-    assert_eq!(all_pages(&mut harness, shop, BLOCKED, |_| {}), [format!("2@{JOB}+1")]);
-    assert_eq!(all_pages(&mut harness, pay, BLOCKED, |_| {}).len(), SCANS_MAX + 4 * 32);
+    assert_eq!(all_pages(&mut harness, shop, BLOCKED, lines, |_| {}), [format!("2@{JOB}+1")]);
+    assert_eq!(all_pages(&mut harness, pay, BLOCKED, lines, |_| {}).len(), SCANS_MAX + 4 * 32);
 }
 
 #[test]
@@ -82,7 +82,8 @@ fn history_pages_can_end_within_a_revision() {
         }
     }
     harness.call(client, release(sessions[0], 5, 1, JOB, first));
-    let rows = all_pages(&mut harness, client, ListTarget::Diagnosis(Topic::History { name: JOB }), |_| {});
+    let rows =
+        all_pages(&mut harness, client, ListTarget::Diagnosis(Topic::History { name: JOB }), lines, |_| {});
     assert_eq!(rows[..140], ["+4", "+3"].repeat(70));
     assert_eq!(rows[140..], ["-1:released:0", "+1"]);
 }
