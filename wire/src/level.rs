@@ -9,7 +9,7 @@ use crate::rng::Rng;
 
 impl FeatureLevel {
     /// The level of the first release. Every new cell starts at it.
-    pub const FIRST: FeatureLevel = FeatureLevel(2);
+    pub const FIRST: FeatureLevel = FeatureLevel(1);
     /// A level for testing upgrades. No release uses this number, so its data cannot be mistaken for a real
     /// level's.
     pub const TEST: FeatureLevel = FeatureLevel(1_000);
@@ -61,7 +61,7 @@ impl Levels {
 }
 
 impl fmt::Display for Levels {
-    /// Formats as `level 2` or `levels 2 to 3`.
+    /// Formats as `level 1` or `levels 1 to 2`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.min == self.max {
             write!(f, "level {}", self.min)

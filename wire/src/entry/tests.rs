@@ -69,24 +69,24 @@ proptest! {
 
 #[test]
 fn invalid_payloads_return_specific_errors() {
-    assert_eq!(Command::decode(&[1, 0, 0, 0]), Err(DecodeError::UnknownLevel(1)));
+    assert_eq!(Command::decode(&[2, 0, 0, 0]), Err(DecodeError::UnknownLevel(2)));
     assert_eq!(Command::decode(&[3, 0, 0x42, 0]), Err(DecodeError::UnknownLevel(3)));
-    assert_eq!(Command::decode(&[2, 0, 0, 0x7f]), Err(DecodeError::Invalid("feature_level")));
+    assert_eq!(Command::decode(&[1, 0, 0, 0x7f]), Err(DecodeError::Invalid("feature_level")));
     assert_eq!(Command::decode(&[0, 0, 0, 0]), Err(DecodeError::UnknownLevel(0)));
-    assert_eq!(Command::decode(&[2, 0, 0x13, 0]), Err(DecodeError::UnknownKind(0x13)));
-    assert_eq!(Command::decode(&[2, 0, 0x21, 0, 0, 0, 0]), Err(DecodeError::Invalid("reason")));
+    assert_eq!(Command::decode(&[1, 0, 0x13, 0]), Err(DecodeError::UnknownKind(0x13)));
+    assert_eq!(Command::decode(&[1, 0, 0x21, 0, 0, 0, 0]), Err(DecodeError::Invalid("reason")));
     assert_eq!(
-        Command::decode(&[&[2, 0, 0x24, 0][..], &[1; 16], &[0, 0, 3]].concat()),
+        Command::decode(&[&[1, 0, 0x24, 0][..], &[1; 16], &[0, 0, 3]].concat()),
         Err(DecodeError::Invalid("reason"))
     );
-    assert_eq!(Command::decode(&[2]), Err(DecodeError::Truncated("feature_level")));
-    assert_eq!(Command::decode(&[2, 0, 0x21, 0, 2, 1, 4]), Err(DecodeError::TooLarge("sessions")));
-    assert_eq!(Command::decode(&[2, 0, 0x25, 0, 1, 4]), Err(DecodeError::TooLarge("silences")));
-    assert_eq!(Command::decode(&[2, 0, 0x26, 0, 1, 4]), Err(DecodeError::TooLarge("sessions")));
+    assert_eq!(Command::decode(&[1]), Err(DecodeError::Truncated("feature_level")));
+    assert_eq!(Command::decode(&[1, 0, 0x21, 0, 2, 1, 4]), Err(DecodeError::TooLarge("sessions")));
+    assert_eq!(Command::decode(&[1, 0, 0x25, 0, 1, 4]), Err(DecodeError::TooLarge("silences")));
+    assert_eq!(Command::decode(&[1, 0, 0x26, 0, 1, 4]), Err(DecodeError::TooLarge("sessions")));
 }
 
 #[test]
-fn level_2_encoding_is_stable() {
+fn level_1_encoding_is_stable() {
     let seen = [RequestId(7), RequestId(8)];
     let mutation = Mutation {
         session: SessionId(0x0001_0000_0000_002a),
@@ -109,7 +109,7 @@ fn level_2_encoding_is_stable() {
     let sessions = [session];
     let silences = [Silence { session, ms: 1_000 }];
     let golden = [
-        (Command::Noop, "02000000".to_owned()),
+        (Command::Noop, "01000000".to_owned()),
         (
             Command::Session(SessionCommand::OpenSession {
                 client_id: "me",
@@ -118,7 +118,7 @@ fn level_2_encoding_is_stable() {
                 principal: "cert:a",
                 is_proxied: false,
             }),
-            "0200010002006d6510270000".to_owned() + &"ab".repeat(16) + "0600636572743a61",
+            "0100010002006d6510270000".to_owned() + &"ab".repeat(16) + "0600636572743a61",
         ),
         (
             Command::Acquire(Acquire {
@@ -129,35 +129,35 @@ fn level_2_encoding_is_stable() {
                 name: "/ls/demo/ab",
                 value: b"d",
             }),
-            "02001000".to_owned()
+            "01001000".to_owned()
                 + &head
                 + "0400" /* permits */
                 + "e8030000" /* wait */
                 + "01000000" /* lock delay */
-                + "02000000" /* max hold */
+                + "01000000" /* max hold */
                 + "03000000" /* min hold */
                 + &name
                 + "010064", /* value */
         ),
-        (Command::Cancel { mutation, acquire_id }, "02001100".to_owned() + &head + "0500000000000000"),
+        (Command::Cancel { mutation, acquire_id }, "01001100".to_owned() + &head + "0500000000000000"),
         (
             Command::Release { mutation, acquire_id, name: "/ls/demo/ab", token: FencingToken(0x63) },
-            "02001200".to_owned() + &head + "0500000000000000" + &name + "6300000000000000",
+            "01001200".to_owned() + &head + "0500000000000000" + &name + "6300000000000000",
         ),
         (
             Command::SetValue { mutation, acquire_id, value: b"d" },
-            "02001500".to_owned() + &head + "0500000000000000" + "010064",
+            "01001500".to_owned() + &head + "0500000000000000" + "010064",
         ),
         (
             Command::Lease(release.hashed()),
-            "02001800".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c",
+            "01001800".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c",
         ),
         (
             Command::Session(SessionCommand::EndSessions {
                 reason: EndReason::Expired,
                 sessions: Rows::Slice(&sessions),
             }),
-            "020021000201002a00000000000000".to_owned(),
+            "010021000201002a00000000000000".to_owned(),
         ),
         (
             Command::Session(SessionCommand::OpenSession {
@@ -167,20 +167,20 @@ fn level_2_encoding_is_stable() {
                 principal: "cert:a",
                 is_proxied: true,
             }),
-            "02006000000001000000".to_owned() + &"ab".repeat(16) + "0600636572743a61",
+            "01006000000001000000".to_owned() + &"ab".repeat(16) + "0600636572743a61",
         ),
         (
             Command::UpdateClaim(UpdateClaim { session, acquire_id, action: ClaimAction::Cancel }),
-            "020061002a00000000000000050000000000000002".to_owned(),
+            "010061002a00000000000000050000000000000002".to_owned(),
         ),
-        (Command::Time(TimeCommand::Reap { budget: 4_096 }), "0200220000100000".to_owned()),
+        (Command::Time(TimeCommand::Reap { budget: 4_096 }), "0100220000100000".to_owned()),
         (
             Command::Lease(Lease { action: LeaseAction::Renew { ttl_ms: 1_000 }, ..release }.hashed()),
-            "02001700".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c" + "e8030000",
+            "01001700".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c" + "e8030000",
         ),
         (
             Command::Lease(Lease { action: take, ..release }.hashed().with_principal("cert:a")),
-            "02001600".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c"
+            "01001600".to_owned() + &name + "122d2aa5320a3fd724a1c0d0ab58273c"
                 + "e80300000100" /* TTL, mode */
                 + &"00".repeat(16) /* wait, options */
                 + "01006f0000" /* owner, value */
@@ -188,23 +188,23 @@ fn level_2_encoding_is_stable() {
         ),
         (
             Command::Admin(AdminCommand::RequestRelease(hold)),
-            "02001900".to_owned() + &name + "2a000000000000000500000000000000",
+            "01001900".to_owned() + &name + "2a000000000000000500000000000000",
         ),
         (
             Command::Admin(AdminCommand::ClearDelay(hold)),
-            "02002300".to_owned() + &name + "2a000000000000000500000000000000",
+            "01002300".to_owned() + &name + "2a000000000000000500000000000000",
         ),
         (
             Command::Admin(AdminCommand::DenyWait { session, acquire_id }),
-            "020051002a000000000000000500000000000000".to_owned(),
+            "010051002a000000000000000500000000000000".to_owned(),
         ),
         (
             Command::Session(SessionCommand::SessionsSilent { silences: Rows::Slice(&silences) }),
-            "0200250001002a00000000000000e8030000".to_owned(),
+            "0100250001002a00000000000000e8030000".to_owned(),
         ),
         (
             Command::Session(SessionCommand::SessionsReturned { sessions: Rows::Slice(&sessions) }),
-            "0200260001002a00000000000000".to_owned(),
+            "0100260001002a00000000000000".to_owned(),
         ),
         (
             Command::Members(Members {
@@ -218,7 +218,7 @@ fn level_2_encoding_is_stable() {
                     client_address: "",
                 }]),
             }),
-            "0200410006000100" /* highest id, member count */
+            "0100410006000100" /* highest id, member count */
                 .to_owned()
                 + "0400"
                 + &"ab".repeat(16)
@@ -226,7 +226,7 @@ fn level_2_encoding_is_stable() {
                 + "010070" /* peer address */
                 + "0000", /* client address */
         ),
-        (Command::Admin(AdminCommand::EndGracePeriod { namespace: "" }), "020028000000".to_owned()),
+        (Command::Admin(AdminCommand::EndGracePeriod { namespace: "" }), "010028000000".to_owned()),
         (Command::Admin(AdminCommand::RaiseLevel(FeatureLevel::TEST)), "e8034200".to_owned()),
         (
             Command::Admin(AdminCommand::EndHold {
@@ -235,11 +235,11 @@ fn level_2_encoding_is_stable() {
                 name: "/ls/demo/ab",
                 reason: EndReason::Revoked,
             }),
-            "020024002a000000000000000500000000000000".to_owned() + &name + "04",
+            "010024002a000000000000000500000000000000".to_owned() + &name + "04",
         ),
         (
             Command::Time(TimeCommand::Tick { elapsed_ms: 7, wall_ms: 1_000 }),
-            "0200270007000000e803000000000000".to_owned(),
+            "0100270007000000e803000000000000".to_owned(),
         ),
     ];
     for (command, bytes) in golden {

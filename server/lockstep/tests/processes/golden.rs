@@ -16,7 +16,7 @@ use crate::policy::user;
 use crate::process::layout;
 use crate::worker::Worker;
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/level-2.txt");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/level-1.txt");
 const ROW_BYTES: usize = 48;
 
 fn pack(directory: &Path, names: &[String]) -> String {
@@ -109,7 +109,7 @@ fn moved_to() -> u16 {
 fn acquire(shop: &Cli) -> u64 {
     let grant = shop.json("lease acquire /ls/shop/new --ttl 1m --key-file new.key --wait 20s");
     shop.prints("get /ls/shop/new", &format!("lease {}:", moved_to()));
-    shop.prints("upgrade --to 2", "cells 0 and 1: level 2");
+    shop.prints("upgrade --to 1", "cells 0 and 1: level 1");
     shop.fails("get /ls/other/lock", 77, "lacks the `read` permission");
     fs::remove_file(shop.path("new.key")).unwrap();
     number(&grant["token"])

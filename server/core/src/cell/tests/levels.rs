@@ -49,7 +49,7 @@ fn formats_change_only_after_every_member_is_upgraded_and_the_level_is_raised() 
     let mut harness = Harness::serving(3);
     let last = harness.follower();
     (1..=3).filter(|node| *node != last).for_each(|node| harness.restart_as(node, NEW));
-    assert!(harness.call_leader(RAISE).contains(&format!("node {last} supports only feature level 2;")));
+    assert!(harness.call_leader(RAISE).contains(&format!("node {last} supports only feature level 1;")));
     let before = harness.common_snapshot();
     assert_eq!(FeatureLevel::of_snapshot(&before), Some(FeatureLevel::FIRST));
 
@@ -165,6 +165,6 @@ fn old_node_cannot_be_added() {
     let add = MemberChange::AddLearner { node, incarnation, peer_address: "a:1", client_address: "a:2" };
     assert_eq!(
         harness.call_leader(Request::ChangeMembers(add)),
-        "CONFLICT (the cell is at feature level 1000, but node 4 supports only level 2; upgrade it first)"
+        "CONFLICT (the cell is at feature level 1000, but node 4 supports only level 1; upgrade it first)"
     );
 }

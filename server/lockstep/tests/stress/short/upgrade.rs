@@ -18,7 +18,7 @@ use crate::support::block_on;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const CELLS: [CellId; 2] = [CellId(0), CellId(1)];
-const REFUSAL: &str = "uses feature level 1000, but this version supports only level 2; nothing was changed";
+const REFUSAL: &str = "uses feature level 1000, but this version supports only level 1; nothing was changed";
 
 fn restart(cluster: &mut Cluster, loads: &[Load], index: usize, start: fn(&mut Cluster, usize)) {
     stop(cluster, index);
@@ -61,17 +61,17 @@ fn upgrade_rollback_and_raise_lose_no_lock() {
     loads.iter().for_each(|load| load.await_successes(400));
 
     (0..2).for_each(|index| restart(&mut cluster, &loads, index, Cluster::start_next_version));
-    assert_eq!(levels(&cli), json!([2, 2, 2]));
-    cli.expect("upgrade --to 1000", 70, "node 3 supports only level 2; upgrade it first");
+    assert_eq!(levels(&cli), json!([1, 1, 1]));
+    cli.expect("upgrade --to 1000", 70, "node 3 supports only level 1; upgrade it first");
     restart(&mut cluster, &loads, 2, Cluster::start_next_version);
-    assert_eq!(levels(&cli), json!([2, 2, 1000]));
+    assert_eq!(levels(&cli), json!([1, 1, 1000]));
     // The old version must load snapshots that the new one wrote.
     cli.ok("snapshot save before");
 
     (0..3).for_each(|index| restart(&mut cluster, &loads, index, Cluster::start_node));
-    assert_eq!(levels(&cli), json!([2, 2, 2]));
+    assert_eq!(levels(&cli), json!([1, 1, 1]));
     (0..3).for_each(|index| restart(&mut cluster, &loads, index, Cluster::start_next_version));
-    assert_eq!(levels(&cli), json!([2, 2, 1000]));
+    assert_eq!(levels(&cli), json!([1, 1, 1000]));
     cli.expect("upgrade", 0, "run `lockstep upgrade --to 1000`");
 
     // As after an interrupted command, one cell is raised already.
@@ -83,7 +83,7 @@ fn upgrade_rollback_and_raise_lose_no_lock() {
     cli.expect(&moved, 70, "different feature levels");
     cli.expect("upgrade --to 1000 --json", 0, r#""raised":[0]"#);
     cli.expect("upgrade --to 1000", 0, "cells 0 and 1: level 1000");
-    cli.expect("upgrade --to 2", 70, "cannot be lowered");
+    cli.expect("upgrade --to 1", 70, "cannot be lowered");
     cli.ok("snapshot save after");
 
     let mut logs = String::new();
@@ -94,12 +94,12 @@ fn upgrade_rollback_and_raise_lose_no_lock() {
         cluster.start_next_version(index);
         CELLS.iter().for_each(|cell| cluster.await_caught_up(index, *cell));
     }
-    assert_eq!(logs.matches("from level 2 to 1000").count(), 2, "each raise is audited: {logs}");
+    assert_eq!(logs.matches("from level 1 to 1000").count(), 2, "each raise is audited: {logs}");
 
     let joiner = cluster.add_node("");
     await_stderr(cluster.process(joiner), "does not support the cell's feature level");
     let add = format!("members add {}", cluster.nodes[joiner].client);
-    cli.expect(&add, 70, "node 4 supports only level 2");
+    cli.expect(&add, 70, "node 4 supports only level 1");
     cluster.kill(joiner);
 
     for load in loads {
