@@ -395,8 +395,8 @@ impl<T> Link<T> {
     }
 
     /// Sets the earliest local deadline that depends on this link. Call after every input.
-    pub(super) fn set_lease_deadline(&mut self, deadline: Option<Time>, now: Time) {
-        self.dialer.set_lease_deadline(deadline, now);
+    pub(super) fn set_local_deadline(&mut self, deadline: Option<Time>, now: Time) {
+        self.dialer.set_local_deadline(deadline, now);
     }
 
     /// The source of jitter.

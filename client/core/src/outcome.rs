@@ -105,7 +105,7 @@ pub enum Condition {
     Opening,
     /// The lease is valid: the cell will not expire the session before the deadline.
     Safe,
-    /// The lease deadline passed without confirmation. Tokens are withheld.
+    /// The local deadline passed without confirmation. Tokens are withheld.
     Jeopardy,
     /// The session ended, and all its holds are invalid.
     Ended(LossReason),

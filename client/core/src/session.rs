@@ -205,14 +205,14 @@ impl ClientCore {
         self.safe_until(acquire).is_some_and(|until| now < until)
     }
 
-    /// Returns the hold's lease deadline, or `None` if it is not held.
+    /// Returns the hold's local deadline, or `None` if it is not held.
     pub fn safe_until(&self, acquire: CallId) -> Option<Time> {
         let session = self.sessions.get(self.holds.get(&acquire)?)?;
         let hold = session.holds.get(&acquire)?;
         (session.is_live() && !hold.is_withheld).then_some(session.safe_until.min(hold.ends_at))
     }
 
-    /// Returns the session's lease deadline, or `None` if it is not open.
+    /// Returns the session's local deadline, or `None` if it is not open.
     pub fn session_safe_until(&self, session: SessionKey) -> Option<Time> {
         let session = self.sessions.get(&session)?;
         session.is_live().then_some(session.safe_until)
@@ -332,7 +332,7 @@ impl ClientCore {
             self.revision_read = Some(call);
             self.requeue(call);
         }
-        self.link.set_lease_deadline(self.expiries.first(), self.now);
+        self.link.set_local_deadline(self.expiries.first(), self.now);
         self.link.connect_if(self.has_sessions() || !self.calls.is_empty(), self.now);
         self.handle_link_events();
         if self.link.is_ready() {

@@ -1,10 +1,10 @@
 //! The API for applications. Its files import each other in one direction: a feature adds its own methods to
 //! `Client`.
 
+pub(crate) mod acquisition;
 pub(crate) mod backoff;
 pub mod blocking;
 pub(crate) mod busy;
-pub(crate) mod claim;
 pub(crate) mod client;
 pub(crate) mod config;
 pub(crate) mod discovery;

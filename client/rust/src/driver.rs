@@ -1,6 +1,6 @@
 //! The task that connects one cell's core to sockets, a clock and the public API.
 //!
-//! Lease deadlines are published before any event that depends on them is delivered. Dropping the last handle
+//! Local deadlines are published before any event that depends on them is delivered. Dropping the last handle
 //! waits briefly until pending releases have been written to the socket.
 
 pub(crate) mod exit;
@@ -37,7 +37,7 @@ use crate::runtime::log::log;
 use crate::runtime::socket::{SocketEvent, Sockets};
 use crate::runtime::token_source::TokenSource;
 
-/// Bounds each sleep, because tokio timers stop during suspend while lease deadlines do not.
+/// Bounds each sleep, because tokio timers stop during suspend while local deadlines do not.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
 /// Sleep duration when the core has no deadline.
 const IDLE_MAX: Duration = Duration::from_secs(3_600);

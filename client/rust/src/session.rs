@@ -1,7 +1,7 @@
 //! Explicit sessions, the layer below [`Client::lock`](crate::Client::lock).
 //!
 //! The client normally manages sessions itself. Use [`Client::open_session`](crate::Client::open_session) to
-//! choose a TTL per lock or to read lease deadlines. Unlike a [`LockGuard`](crate::LockGuard), a [`Hold`]
+//! choose a TTL per lock or to read local deadlines. Unlike a [`LockGuard`](crate::LockGuard), a [`Hold`]
 //! becomes valid again if its session recovers from jeopardy.
 //!
 //! A session closes when its last clone and last [`Hold`] are dropped. Dropping an acquire's future cancels

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn grant_at_previous_lease_deadline_is_valid() {
+    fn grant_at_previous_local_deadline_is_valid() {
         let checker = GrantChecker::new(1);
         checker.on_granted(NAME, lease(1, 5, 1_000), Time(10));
         checker.on_granted(NAME, lease(2, 6, 2_000), Time(1_000));

@@ -127,7 +127,7 @@ impl load::Connection for Connection {
 pub(crate) struct Client {
     session: Session,
     lock: String,
-    /// The lease deadline at the last observed keep-alive.
+    /// The local deadline at the last observed keep-alive.
     safe_until: Time,
     _connection: Connection,
 }
@@ -139,7 +139,7 @@ impl load::Client for Client {
         Ok(())
     }
 
-    /// The client sends keep-alives itself, so this waits for the lease deadline to advance.
+    /// The client sends keep-alives itself, so this waits for the local deadline to advance.
     async fn keep_alive(&mut self) -> anyhow::Result<()> {
         tokio::time::sleep(KEEP_ALIVE_GAP_MIN).await;
         loop {

@@ -272,7 +272,7 @@ impl Dialer {
         now.plus_ms(2 * expected_ms)
     }
 
-    pub(super) fn set_lease_deadline(&mut self, deadline: Option<Time>, now: Time) {
+    pub(super) fn set_local_deadline(&mut self, deadline: Option<Time>, now: Time) {
         if std::mem::replace(&mut self.budget.deadline, deadline) == deadline {
             return;
         }

@@ -47,7 +47,7 @@ pub enum Departure {
     CannotAcquire,
     /// Its watch has been broken for one TTL.
     CannotWatch,
-    /// It lost `NAME/members`, or its lease deadline passed.
+    /// It lost `NAME/members`, or its local deadline passed.
     Lost,
 }
 

@@ -12,8 +12,8 @@ use lockstep_wire::{CellId, ClusterId, Name, NamespaceHash, Nonce, routing_name}
 use tokio::sync::{Mutex, mpsc, watch};
 use tracing::field::display;
 
+use crate::api::acquisition::Owners;
 use crate::api::backoff::{BACKOFF_MAX, Redirects};
-use crate::api::claim::Owners;
 use crate::api::config::{Config, call_timeout_ms, is_endpoint, ttl_ms};
 use crate::api::discovery::Finder;
 use crate::api::grace::GraceWarnings;

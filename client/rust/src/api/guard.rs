@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use lockstep_wire::{FencingToken, SessionName};
 
-use crate::api::claim::Claim;
+use crate::api::acquisition::Acquisition;
 use crate::api::hold::Hold;
 use crate::api::set::{HoldSet, HoldSets};
 use crate::api::shutdown::{Shutdown, unless};
@@ -351,14 +351,16 @@ impl fmt::Debug for LockHandle {
 /// that the main thread started.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
-    claims: Vec<Arc<Claim>>,
+    acquisitions: Vec<Arc<Acquisition>>,
     handle: LockHandle,
 }
 
 impl LockGuard {
-    pub(crate) fn new(claims: Vec<Arc<Claim>>) -> LockGuard {
-        let holds = claims.iter().map(|claim| Arc::clone(claim.hold.get().expect("the lock was granted")));
-        LockGuard { handle: LockHandle::new(holds.collect()), claims }
+    pub(crate) fn new(acquisitions: Vec<Arc<Acquisition>>) -> LockGuard {
+        let holds = acquisitions
+            .iter()
+            .map(|acquisition| Arc::clone(acquisition.hold.get().expect("the lock was granted")));
+        LockGuard { handle: LockHandle::new(holds.collect()), acquisitions }
     }
 
     /// Returns a handle for use in other tasks. The guard still controls the release.
@@ -375,9 +377,9 @@ impl LockGuard {
     pub async fn release(mut self) -> Result<(), Error> {
         let mut outcome = self.ensure_held();
         self.end_set();
-        let claims = std::mem::take(&mut self.claims);
-        for (claim, hold) in claims.into_iter().zip(&self.handle.0.holds).rev() {
-            if let Some(_last) = Arc::into_inner(claim) {
+        let acquisitions = std::mem::take(&mut self.acquisitions);
+        for (acquisition, hold) in acquisitions.into_iter().zip(&self.handle.0.holds).rev() {
+            if let Some(_last) = Arc::into_inner(acquisition) {
                 let released = hold.release_and_wait().await;
                 // Another lock's error must not hide a loss.
                 if released.as_ref().is_err_and(|error| outcome.is_ok() || error.is_loss()) {

@@ -131,7 +131,7 @@ impl Hold {
         self.granted.grant.slot
     }
 
-    /// Returns the lease deadline on the [`clock::now`](crate::clock::now) clock. Each acknowledged
+    /// Returns the local deadline on the [`clock::now`](crate::clock::now) clock. Each acknowledged
     /// keep-alive extends it, up to the max-hold deadline.
     pub fn safe_until(&self) -> Time {
         let has_ended =
@@ -236,7 +236,7 @@ impl Hold {
         }
     }
 
-    /// Resolves as soon as the lock is lost or its lease deadline passes. If the session recovers from
+    /// Resolves as soon as the lock is lost or its local deadline passes. If the session recovers from
     /// jeopardy, [`Hold::is_held`] becomes true again, and no other client held the lock in between.
     pub(crate) async fn at_risk(&self) {
         let mut conditions = self.session.conditions();

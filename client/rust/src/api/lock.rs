@@ -1,6 +1,6 @@
 //! The lock builder, and running work under a lock.
 //!
-//! Work is never polled past the lease deadline, and succeeds only if the lock was held until it finished.
+//! Work is never polled past the local deadline, and succeeds only if the lock was held until it finished.
 //! Multiple locks are acquired in name order to prevent deadlocks.
 
 use std::future::poll_fn;
@@ -16,9 +16,9 @@ use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::request::Mode;
 
+use crate::api::acquisition::Acquisition;
 use crate::api::backoff::{Redirects, Retries};
 use crate::api::busy::{READ_TIMEOUT, read_timeout};
-use crate::api::claim::Claim;
 use crate::api::client::Client;
 use crate::api::guard::{LockGuard, LockHandle};
 use crate::api::hold::Hold;
@@ -200,23 +200,23 @@ impl Lock {
         let deadline = if self.wait.is_zero() { Time::NEVER } else { self.client.host().after(self.wait) };
         let mut retries = Retries::default();
         loop {
-            let mut claims = Vec::new();
+            let mut acquisitions = Vec::new();
             for name in &self.names {
-                let claim = match &self.owner {
-                    Some(owner) => self.client.owners().claim(owner, name, mode)?,
-                    None => Claim::new(mode),
+                let acquisition = match &self.owner {
+                    Some(owner) => self.client.owners().acquisition(owner, name, mode)?,
+                    None => Acquisition::new(mode),
                 };
-                if claim.hold.get().is_none() {
+                if acquisition.hold.get().is_none() {
                     let timer = AcquireTimer::start(self.client.reporter(), name);
                     let acquire = pin!(self.acquire_one(name, mode, deadline, queue_max, &mut retries));
                     let hold = timer.finish(self.client.warn_if_nested(name, acquire).await)?;
                     hold.start_timer();
-                    claim.on_granted(hold, self.client.own_holds());
+                    acquisition.on_granted(hold, self.client.own_holds());
                 }
-                claims.push(claim);
+                acquisitions.push(acquisition);
             }
             // An earlier lock may have been lost while waiting for a later one.
-            let guard = LockGuard::new(claims);
+            let guard = LockGuard::new(acquisitions);
             if guard.is_held() {
                 guard.register_set(self.client.sets());
                 return Ok(guard);

@@ -50,7 +50,7 @@ impl Session {
         Duration::from_millis(u64::from(self.0.state.ttl_ms.load(Ordering::Relaxed)))
     }
 
-    /// Returns the lease deadline on the [`clock::now`](crate::clock::now) clock, or 0 if the session has
+    /// Returns the local deadline on the [`clock::now`](crate::clock::now) clock, or 0 if the session has
     /// ended.
     pub fn safe_until(&self) -> Time {
         self.0.safe_until()

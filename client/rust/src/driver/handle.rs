@@ -114,7 +114,7 @@ pub(crate) enum Command {
     CloseAll {
         reply: ReplySender<Vec<oneshot::Receiver<Result<Outcome, Error>>>>,
     },
-    /// A guard saw its lease deadline pass, so its lock is lost even if the session recovers.
+    /// A guard saw its local deadline pass, so its lock is lost even if the session recovers.
     Expire {
         call: CallId,
     },

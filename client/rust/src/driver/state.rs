@@ -37,7 +37,7 @@ pub(crate) struct SessionState {
     cell: CellId,
     id: AtomicU64,
     pub(crate) ttl_ms: AtomicU32,
-    /// Lease deadline in nanoseconds, or 0 if there is no lease.
+    /// Local deadline in nanoseconds, or 0 if there is no lease.
     safe_until: AtomicU64,
     pub(crate) condition: watch::Sender<Condition>,
 }

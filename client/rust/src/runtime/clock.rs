@@ -1,4 +1,4 @@
-//! The clock for lease deadlines.
+//! The clock for local deadlines.
 //!
 //! It keeps running during suspend and ignores wall-clock adjustments (see `docs/design/client.md`).
 

@@ -42,7 +42,7 @@ pub trait Host: Debug + Send + Sync {
     /// The runtime for the client's tasks and timers.
     fn runtime(&self) -> &Handle;
 
-    /// Reads the clock used for lease deadlines.
+    /// Reads the clock used for local deadlines.
     fn now(&self) -> Time;
 
     /// Connects to `host:port`. The future must be polled on the host's runtime.

@@ -120,7 +120,7 @@ impl Server {
 }
 
 #[tokio::test]
-async fn hold_is_at_risk_at_the_lease_deadline() {
+async fn hold_is_at_risk_at_the_local_deadline() {
     let server = Server::start().await;
     let client = server.client().await;
     let session = client.open_session(NAME, Duration::from_secs(1)).await.unwrap();

@@ -1,6 +1,6 @@
 //! `lockstep lock` and `lockstep elect`: run a command while holding a lock.
 //!
-//! Invariant: the command runs only between the grant and the client's lease deadline.
+//! Invariant: the command runs only between the grant and the client's local deadline.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;

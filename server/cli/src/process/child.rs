@@ -1,6 +1,6 @@
 //! The lock holder's side of running a command under a lock.
 //!
-//! The command is a child of the supervisor (`supervisor.rs`), which stops it by the lease deadline even if
+//! The command is a child of the supervisor (`supervisor.rs`), which stops it by the local deadline even if
 //! this process dies. This process sends deadline updates, and releases the lock only after the supervisor
 //! reports that all of the command's processes have exited.
 
@@ -36,7 +36,7 @@ use super::supervisor::{Report, Request};
 use crate::exit;
 use crate::output::print_stderr;
 
-/// Maximum interval between checks for a new lease deadline.
+/// Maximum interval between checks for a new local deadline.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for the supervisor to connect.
 const START_TIMEOUT: Duration = Duration::from_secs(10);

@@ -36,7 +36,7 @@ pub(crate) struct Group {
     has_hidden: bool,
     /// The leader's exit status, once reaped.
     reaped: Option<WaitIdStatus>,
-    /// The lease deadline.
+    /// The local deadline.
     deadline: Time,
     has_terminal: bool,
     daemons: Daemons,

@@ -2,7 +2,7 @@
 //!
 //! `lockstep lock` can be killed, stopped or starved at any time, and the command must still not outlive the
 //! lock. The supervisor therefore starts the command as a process group leader and is responsible for sending
-//! SIGTERM and SIGKILL to its process tree. It receives lease deadlines from the holder and enforces the last
+//! SIGTERM and SIGKILL to its process tree. It receives local deadlines from the holder and enforces the last
 //! one.
 //!
 //! Invariant: no process of the command runs past the deadline, and the exit is reported only after all of
@@ -56,7 +56,7 @@ pub struct SuperviseArgs {
 /// A message from the holder to the supervisor, encoded as one line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Sets the lease deadline.
+    /// Sets the local deadline.
     Deadline(Time),
     /// Forwards a signal to the command.
     Forward(i32),

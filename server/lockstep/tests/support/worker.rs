@@ -1,7 +1,7 @@
 //! A raw client that records what was acknowledged, to verify it after a crash.
 //!
 //! An operation is recorded only after its reply arrives. An interrupted request is resent with the same id
-//! and content. The TTL is long, so lease deadlines are not tracked.
+//! and content. The TTL is long, so local deadlines are not tracked.
 
 use std::io;
 use std::sync::Arc;

@@ -14,7 +14,7 @@ pub struct Lease {
     pub session: SessionId,
     /// The index of the client.
     pub client: usize,
-    /// The lease deadline on the client's clock, in ns.
+    /// The local deadline on the client's clock, in ns.
     pub safe_until: u64,
     /// The current time on the client's clock, in ns.
     pub now: u64,

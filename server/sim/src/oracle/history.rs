@@ -84,7 +84,7 @@ pub enum Event {
     Wrote {
         /// The acquire.
         tag: Tag,
-        /// The client's lease deadline in ns, or 0 without a valid lease.
+        /// The client's local deadline in ns, or 0 without a valid lease.
         safe_until: u64,
         /// The current time on the same clock.
         now: u64,

@@ -16,7 +16,7 @@ impl Script {
     /// Sends a keep-alive, with two thirds of the TTL left.
     fn renew(&mut self) {
         self.link.on_ttl(TTL_MS);
-        self.link.set_lease_deadline(Some(self.now.plus_ms(6_000)), self.now);
+        self.link.set_local_deadline(Some(self.now.plus_ms(6_000)), self.now);
         self.send();
     }
 
@@ -28,7 +28,7 @@ impl Script {
     /// A link with sessions, whose member has answered its pings, and its request after `latency_ms`.
     fn after_slow_reply(latency_ms: u64) -> Script {
         let mut script = Script::ready(&KnownCell::default(), Target::Leader);
-        script.link.set_lease_deadline(Some(Time::NEVER), script.now);
+        script.link.set_local_deadline(Some(Time::NEVER), script.now);
         let correlation = script.send();
         let replied_at = script.now.plus_ms(latency_ms);
         let (member, _) = script.next_question(latency_ms).expect("the first slow reply causes a ping");
@@ -69,7 +69,7 @@ fn only_a_renewal_ends_the_reserve() {
     let slow = script.current();
     script.run(4_500, |connection, _| connection == slow);
     assert_eq!(script.open.len(), MEMBERS.len());
-    script.link.set_lease_deadline(Some(script.now.plus_ms(TTL_MS.into())), script.now);
+    script.link.set_local_deadline(Some(script.now.plus_ms(TTL_MS.into())), script.now);
     script.flush();
     assert_eq!((script.current(), script.open.len()), (slow, 1));
 }
@@ -150,7 +150,7 @@ fn slow_reply_delays_no_search_without_other_members() {
 fn slow_admission_during_the_reserve_delays_no_search() {
     let mut script = Script::ready(&KnownCell::default(), Target::Leader);
     script.link.on_ttl(30_000);
-    script.link.set_lease_deadline(Some(script.now.plus_ms(8_000)), script.now);
+    script.link.set_local_deadline(Some(script.now.plus_ms(8_000)), script.now);
     let (attempt, address) = script.next_attempt(1_000).unwrap();
     script.run(3_000, |_, _| false);
     script.answer(attempt, &reply(address[..1].parse().unwrap(), 1, 5));

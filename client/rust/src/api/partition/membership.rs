@@ -17,8 +17,8 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::guard::Partition;
 use super::options::Partitions;
 use super::work::WorkSet;
+use crate::api::acquisition::Acquisition;
 use crate::api::backoff::BACKOFF_MAX;
-use crate::api::claim::Claim;
 use crate::api::config::call_timeout_ms;
 use crate::api::guard::LockGuard;
 use crate::api::hold::Hold;
@@ -284,9 +284,9 @@ impl<'a> Membership<'a> {
 }
 
 fn guard_of(hold: Hold, mode: Mode) -> LockGuard {
-    let claim = Claim::new(mode);
-    claim.hold.get_or_init(|| Arc::new(hold));
-    LockGuard::new(vec![claim])
+    let acquisition = Acquisition::new(mode);
+    acquisition.hold.get_or_init(|| Arc::new(hold));
+    LockGuard::new(vec![acquisition])
 }
 
 /// Keeps the member's value up to date.

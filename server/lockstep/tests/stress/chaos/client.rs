@@ -1,6 +1,6 @@
 //! Real clients that record their operations in a shared history.
 //!
-//! A request is recorded before it is sent, a reply after it arrives, and a lease deadline together with the
+//! A request is recorded before it is sent, a reply after it arrives, and a local deadline together with the
 //! current time. The history is therefore in real-time order.
 
 use std::collections::BTreeSet;
@@ -47,7 +47,7 @@ impl History {
         self.ids.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Records a write to the protected resource, with the holder's current lease deadline.
+    /// Records a write to the protected resource, with the holder's current local deadline.
     fn write(&self, tag: Tag, guard: &Hold) {
         let mut events = self.lock_events();
         let safe_until = guard.safe_until().0;

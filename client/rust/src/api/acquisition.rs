@@ -1,6 +1,6 @@
 //! Reference-counted holds for reentrant locks.
 //!
-//! A hold is released when the last reference to its [`Claim`] is dropped. A reentrant acquire joins only a
+//! A hold is released when the last reference to its [`Acquisition`] is dropped. A reentrant acquire joins only a
 //! hold that is granted, valid and not being released. The server sees a single acquire and knows nothing
 //! about owners.
 
@@ -16,25 +16,25 @@ use crate::error::Error;
 /// Owner and lock name.
 type Key = (String, String);
 
-/// The claims of one client's reentrant owners.
+/// The acquisitions of one client's reentrant owners.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Owners(Arc<Mutex<BTreeMap<Key, Weak<Claim>>>>);
+pub(crate) struct Owners(Arc<Mutex<BTreeMap<Key, Weak<Acquisition>>>>);
 
 /// One acquire, from request to release.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub(crate) struct Acquisition {
     mode: Mode,
     /// Empty until the lock is granted.
     pub(crate) hold: OnceLock<Arc<Hold>>,
     listed: OnceLock<Listed>,
-    /// The entry through which the owner's later acquires find this claim.
+    /// The entry through which the owner's later acquires find this acquisition.
     registration: Option<(Owners, Key)>,
 }
 
-impl Claim {
-    /// Creates a non-reentrant claim.
-    pub(crate) fn new(mode: Mode) -> Arc<Claim> {
-        Arc::new(Claim { mode, hold: OnceLock::new(), listed: OnceLock::new(), registration: None })
+impl Acquisition {
+    /// Creates a non-reentrant acquisition.
+    pub(crate) fn new(mode: Mode) -> Arc<Acquisition> {
+        Arc::new(Acquisition { mode, hold: OnceLock::new(), listed: OnceLock::new(), registration: None })
     }
 
     pub(crate) fn on_granted(&self, hold: Hold, own_holds: &OwnHolds) {
@@ -44,19 +44,19 @@ impl Claim {
 }
 
 impl Owners {
-    /// Returns the owner's granted claim on the lock, or registers a new, ungranted one.
-    pub(crate) fn claim(&self, owner: &str, name: &str, mode: Mode) -> Result<Arc<Claim>, Error> {
+    /// Returns the owner's granted acquisition on the lock, or registers a new, ungranted one.
+    pub(crate) fn acquisition(&self, owner: &str, name: &str, mode: Mode) -> Result<Arc<Acquisition>, Error> {
         let key = (owner.to_owned(), name.to_owned());
-        let mut claims = self.claims();
-        let Some(existing) = claims.get(&key).and_then(Weak::upgrade) else {
+        let mut acquisitions = self.acquisitions();
+        let Some(existing) = acquisitions.get(&key).and_then(Weak::upgrade) else {
             let registration = Some((self.clone(), key.clone()));
-            let claim =
-                Arc::new(Claim { mode, hold: OnceLock::new(), listed: OnceLock::new(), registration });
-            claims.insert(key, Arc::downgrade(&claim));
-            return Ok(claim);
+            let acquisition =
+                Arc::new(Acquisition { mode, hold: OnceLock::new(), listed: OnceLock::new(), registration });
+            acquisitions.insert(key, Arc::downgrade(&acquisition));
+            return Ok(acquisition);
         };
         // `existing` may now be the last reference, and dropping it locks the mutex.
-        drop(claims);
+        drop(acquisitions);
         let (owner, name) = key;
         let is_covered = existing.mode == mode || (existing.mode, mode) == (Mode::Exclusive, Mode::Shared);
         match existing.hold.get() {
@@ -73,12 +73,12 @@ impl Owners {
         }
     }
 
-    fn claims(&self) -> MutexGuard<'_, BTreeMap<Key, Weak<Claim>>> {
+    fn acquisitions(&self) -> MutexGuard<'_, BTreeMap<Key, Weak<Acquisition>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Claim {
+impl Drop for Acquisition {
     fn drop(&mut self) {
         if let Some(hold) = self.hold.get() {
             hold.release_in_background();
@@ -88,10 +88,10 @@ impl Drop for Claim {
             }
         }
         if let Some((owners, key)) = &self.registration {
-            let mut claims = owners.claims();
-            // The owner may have a newer claim already.
-            if claims.get(key).is_some_and(|claim| claim.strong_count() == 0) {
-                claims.remove(key);
+            let mut acquisitions = owners.acquisitions();
+            // The owner may have a newer acquisition already.
+            if acquisitions.get(key).is_some_and(|acquisition| acquisition.strong_count() == 0) {
+                acquisitions.remove(key);
             }
         }
     }
@@ -102,11 +102,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dropping_the_last_claim_removes_the_owner() {
+    fn dropping_the_last_acquisition_removes_the_owner() {
         let owners = Owners::default();
-        let claim = owners.claim("request 1", "/ls/a/b", Mode::Exclusive).unwrap();
-        assert_eq!(owners.claims().len(), 1);
-        drop(claim);
-        assert!(owners.claims().is_empty());
+        let acquisition = owners.acquisition("request 1", "/ls/a/b", Mode::Exclusive).unwrap();
+        assert_eq!(owners.acquisitions().len(), 1);
+        drop(acquisition);
+        assert!(owners.acquisitions().is_empty());
     }
 }
