@@ -12,7 +12,7 @@ impl fmt::Display for Report {
         let Report { name, clients, connections, cores, seconds, .. } = self;
         if *clients > 0 {
             let clients = counted(*clients, "client");
-            let connections = counted(*connections, "connection");
+            let connections = counted(*connections as u64, "connection");
             let cores = counted(*cores, "core");
             writeln!(f, "{name}: {clients} on {connections} and {cores}, {seconds:.0} s")?;
         } else {
