@@ -1,4 +1,4 @@
-"""Upgrades a release while the API server adds a sidecar to the check's pod, or refuses a node's pod."""
+"""Upgrades a release while the API server adds a sidecar to the check's pod, or refuses a node's pod, or that pod cannot start."""
 
 import base64
 import contextlib
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import yaml
 from cluster import create, get
-from release import CHART, NODES, Release, pod_ids
+from release import CHART, NODES, Release, delete_pods, pod_ids
 from shell import run
 
 CHECKS = "-l app.kubernetes.io/component=check"
@@ -105,11 +105,53 @@ def exceed_quota(release):
     print("ok: a pod that exceeds a quota fails the roll before its timeout, and returns with the rollback", flush=True)
 
 
+def fail_without_rollback(release, reason, **changes):
+    output = release.deploy(release.block("helm upgrade").replace("--atomic", ""), 1, changes)
+    assert reason in output, output
+
+
+def repeat_with_absent_node(release):
+    """The quota has room for only one larger pod, so it refuses the last node, and no outdated one remains."""
+    release.values["node"] |= {"resources": {"requests": {"cpu": "50m", "memory": "1600Mi"}}}
+    fail_without_rollback(release, "lockstep-a-1 has been absent")
+    fail_without_rollback(release, "lockstep-a-1 has been absent")
+    print("ok: a repeated upgrade fails while the last node is absent", flush=True)
+
+
+def deny_with_absent_node(release):
+    fingerprint = f"spki-sha256:{'0' * 64}"
+    release.helm(tls=release.values["tls"] | {"denyList": [fingerprint]})
+    assert get("configmap lockstep")["data"]["denied"] == fingerprint
+    assert len(pod_ids(NODES)) == 1
+    print("ok: an absent node does not roll back a change to the deny list", flush=True)
+
+
+def repeat_with_pending_node(release):
+    survivor = pod_ids("-l statefulset.kubernetes.io/pod-name=lockstep-a-0")
+    volume = get("pvc data-lockstep-a-1")["spec"]["volumeName"]
+    path = get(f"pv {volume}")["spec"]["local"]["path"]
+    run(f"mv {path} {path}.lost")
+    run("kubectl delete quota small")
+    run("kubectl annotate statefulset lockstep-a retried=1")
+    run("kubectl wait pod/lockstep-a-1 --for=create --timeout 1m")
+    fail_without_rollback(release, "s, waiting for lockstep-a-1", roll={"timeoutSeconds": 45})
+    run(f"mv {path}.lost {path}")
+    # The kubelet retries a failed mount only at growing intervals.
+    delete_pods("lockstep-a-1")
+    release.helm()
+    assert get("pod lockstep-a-1")["status"]["phase"] == "Running"
+    assert survivor < pod_ids(NODES)
+    print("ok: a repeated upgrade fails while the last node cannot start, and passes once it runs", flush=True)
+
+
 def main():
     with Release("admission") as release:
         install(release)
         check_with_sidecar(release)
         exceed_quota(release)
+        repeat_with_absent_node(release)
+        deny_with_absent_node(release)
+        repeat_with_pending_node(release)
 
 
 if __name__ == "__main__":

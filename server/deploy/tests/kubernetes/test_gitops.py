@@ -83,12 +83,9 @@ def start_cold_without_first_pod(release):
     run(f"mv {path} {path}.lost")
     await_running(*pods_of("a")[1:])
     run("kubectl wait pod/lockstep-a-0 --for=create --timeout 3m")
-    # A Job that finds no outdated pod succeeds at once. The finalizer keeps one until the slower Job has seen it too.
-    run("""kubectl patch pod lockstep-a-0 --type merge -p '{"metadata": {"finalizers": ["example.com/test"]}}'""")
     change_nodes(release, config="")
     for job in release.jobs:
-        wait("the roll has seen the outdated pod 0", lambda: "waiting for lockstep-a-0" in run(f"kubectl logs {job}", None))
-    run("""kubectl patch pod lockstep-a-0 --type merge -p '{"metadata": {"finalizers": null}}'""")
+        wait("the roll waits for pod 0", lambda: "waiting for lockstep-a-0" in run(f"kubectl logs {job}", None))
     expect_roll_to_wait(release)
     assert release.take_lock("lockstep-a-1") > token
     assert get("pod lockstep-a-0")["status"]["phase"] == "Pending"

@@ -45,7 +45,7 @@ def roll_without_check_pod(release):
         return run(f"kubectl logs {ROLLS}")
 
     log = roll_after("Complete")
-    assert "no node is outdated" in log, log
+    assert "all nodes are up to date" in log, log
     log = roll_after("Failed", activeDeadlineSeconds=0)
     assert "did not pass its check (DeadlineExceeded)" in log, log
     print("ok: the result of a check outlives its pod", flush=True)
