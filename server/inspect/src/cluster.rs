@@ -41,9 +41,9 @@ impl Cluster {
         Cluster { endpoints, timeout, credentials, ..Cluster::default() }
     }
 
-    /// Returns a copy with another timeout.
+    /// Returns a copy with another timeout, for a part of an operation. The copy reports no silence.
     pub fn with_timeout(&self, timeout: Duration) -> Cluster {
-        Cluster { timeout, ..self.clone() }
+        Cluster { timeout, on_silence: None, ..self.clone() }
     }
 
     /// Discovers the cluster id and cell count, and returns the selected cells.

@@ -98,7 +98,7 @@ pub async fn accept<S: Service>(listener: &TcpListener, admission: &Admission, s
             let _entered = runtime.enter();
             listener.poll_accept(context)
         });
-        let (stream, remote) = match next.await {
+        let (stream, mut remote) = match next.await {
             Ok(accepted) => accepted,
             // The listener was shut down.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
@@ -109,6 +109,8 @@ pub async fn accept<S: Service>(listener: &TcpListener, admission: &Admission, s
                 continue;
             }
         };
+        // A listener on `[::]` reports an IPv4 client as `::ffff:a.b.c.d`.
+        remote.set_ip(remote.ip().to_canonical());
         service.make_room().await;
         let Some(permits) = admission.reserve().await else {
             service.on_event(Event::Refused);

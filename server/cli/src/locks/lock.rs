@@ -48,8 +48,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// LOCKSTEP_SLOT. Pass LOCKSTEP_FENCE to the protected resource. LOCKSTEP_SLOT is the 0-based semaphore slot;
 /// the resource should track one fence per slot.
 ///
-/// The lock is held until the command and all its descendants exit, except for daemons. If the lease cannot be
-/// renewed, or this process is killed or stopped, they receive SIGTERM and then SIGKILL before the lease
+/// The lock is held until the command and all its descendants exit, except for daemons. If the session cannot be
+/// renewed, or this process is killed or stopped, they receive SIGTERM and then SIGKILL before the session
 /// expires.
 ///
 /// The signals TERM, HUP, USR1, USR2 and ALRM are forwarded to the command, and INT and QUIT to its process

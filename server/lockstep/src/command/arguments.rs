@@ -138,12 +138,24 @@ fn explain_synonym(mut error: clap::Error) -> clap::Error {
 /// Says that a command must follow `--`. Clap takes its words for more lock names or for options.
 fn explain_separator(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     let Some(name @ ("lock" | "elect")) = subcommand_name(words) else { return error };
+    if error.kind() == ErrorKind::DisplayHelp && has_command_among_names(words) {
+        // The option belongs to the command, as in `psql -h db`. A script must not take this for success.
+        error = clap::Error::new(ErrorKind::UnknownArgument).with_cmd(&definition());
+    }
     let is_misread = matches!(error.kind(), ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument);
     if is_misread && !words.iter().any(|word| word == "--") {
         let tip = format!("put `--` before the command, as in `lockstep {name} /ls/demo/job -- echo hi`");
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     error
+}
+
+/// Whether a word after the first lock name is not a lock name.
+fn has_command_among_names(words: &[OsString]) -> bool {
+    let lenient = definition().disable_help_flag(true).ignore_errors(true);
+    let Ok(matches) = lenient.try_get_matches_from(words) else { return false };
+    let names = matches.subcommand().and_then(|(_, matches)| matches.get_raw("names"));
+    names.into_iter().flatten().skip(1).any(|name| !name.to_string_lossy().starts_with("/ls/"))
 }
 
 /// Finds the subcommand even if parsing failed before it was reached.
@@ -247,9 +259,22 @@ mod tests {
         };
         assert!(has_tip("lockstep lock /ls/a/b echo hi"));
         assert!(has_tip("lockstep lock /ls/a/b sh -c true"));
+        assert!(has_tip("lockstep lock /ls/a/b psql -h db"));
         assert!(has_tip("lockstep elect /ls/a/b echo hi"));
         assert!(!has_tip("lockstep lock /ls/a/b --bad -- echo hi"));
         assert!(!has_tip("lockstep get /ls/a/b echo hi"));
+    }
+
+    #[test]
+    fn help_option_of_a_command_without_separator_is_an_error() {
+        for command in ["psql -h db", "/bin/du -hs", "make --help"] {
+            assert_eq!(parsed(&format!("lock /ls/a/b {command}")), Err(2), "{command}");
+            assert_eq!(parsed(&format!("lock --ttl 5s /ls/a/b --shared {command}")), Err(2), "{command}");
+            assert_eq!(parsed(&format!("elect /ls/a/b {command}")), Err(2), "{command}");
+        }
+        for line in ["lock -h", "lock job --help", "lock /ls/a/b /ls/a/c --ttl 5s -h", "elect /ls/a/b -h"] {
+            assert_eq!(parsed(line), Err(0), "{line}");
+        }
     }
 
     #[test]
