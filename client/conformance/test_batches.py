@@ -271,9 +271,10 @@ def test_call_without_a_result_is_repeated_alone_with_its_id(cluster, path, work
     # A repeated release finds its hold ended, which is no loss.
     release_all(worker)
     expect_all(worker, "released")
-    assert not locks(cluster, name)
+    # A release that takes more than 2 s returns, and continues in the background.
+    wait_until(lambda: not locks(cluster, name), "a hold remains")
     batched = [call["request_id"] for call in path.batched(method)]
-    assert set(batched) <= {call["request_id"] for call in path.calls(method)}
+    wait_until(lambda: set(batched) <= {call["request_id"] for call in path.calls(method)}, "a call is not repeated")
     # A balancer may itself repeat a request whose connection has closed.
     batches = {tuple(call["request_id"] for call in batch.calls) for batch in path.sent(f"{method}-batch")}
     assert sum(map(len, batches)) == len(set(batched)), "a call was in two batches"
