@@ -134,7 +134,7 @@ fn level_1_encoding_is_stable() {
                 + "0400" /* permits */
                 + "e8030000" /* wait */
                 + "01000000" /* lock delay */
-                + "01000000" /* max hold */
+                + "02000000" /* max hold */
                 + "03000000" /* min hold */
                 + &name
                 + "010064", /* value */
