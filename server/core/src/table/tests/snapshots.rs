@@ -342,10 +342,10 @@ fn encoding_is_stable() {
         hex += "\n";
     }
     expect![[r#"
-        7c 00 00 00 02 00 00 00 04 00 00 00 00 00 00 00 c0 dc a8 7a ef 47 66 df 00 00 00 00 00 00 00 00
+        7c 00 00 00 01 00 00 00 04 00 00 00 00 00 00 00 c0 dc a8 7a ef 47 66 df 00 00 00 00 00 00 00 00
         00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00 40 42 0f 00 80 84 1e 00
         00 04 00 00 00 40 00 00 00 04 00 00 00 02 00 00 80 00 00 00 00 04 00 00 e8 03 00 00 60 ea 00 00
-        00 10 00 00 00 00 02 00 00 80 00 00 00 00 00 00 01 00 00 00 01 00 00 00 d2 83 c2 dd 58 04 3d 2f
+        00 10 00 00 00 00 02 00 00 80 00 00 00 00 00 00 01 00 00 00 01 00 00 00 cd 9a 4e 1c 23 76 6f 79
 
         1b 00 00 00 02 00 01 00 02 00 aa aa aa aa aa aa aa aa aa aa aa aa aa aa aa aa 01 00 00 00 00
 
@@ -632,7 +632,7 @@ fn hold_in_grace_period_is_rejected() {
 #[test]
 fn loader_error_is_sticky() {
     let mut bytes = snapshot(&mut fixture().table);
-    bytes[4] ^= 2;
+    bytes[4] = 0;
     let mut loader = TableLoader::new(small_budget());
     let error = SnapshotError::Decode(DecodeError::UnknownLevel(0));
     assert_eq!(loader.push(&bytes), Err(error));
