@@ -291,11 +291,11 @@ impl Bench<'_> {
         let phase = self.run.start_phase(Phase::paced("confirmation", max_ms, rate));
         self.wait("confirmation", &phase, min_ms)?;
         while clock::now() < phase.until() && self.lacks_snapshot(&before)? {
-            self.wait(
-                "waiting for snapshots",
-                &phase,
-                max_ms.min(clock::now().ms_since(phase.from) + min_ms / 4),
-            )?;
+            let left_ms = phase.until().ms_since(clock::now());
+            let left_s = left_ms.div_ceil(1_000);
+            let line = format!("waiting for snapshots: {} writes/s, at most {left_s} s left", grouped(rate));
+            status(max_ms.saturating_sub(left_ms), max_ms, &line);
+            self.sleep(left_ms.min(min_ms / 4))?;
         }
         phase.end_at(clock::now());
         let pass = self.finish(&phase, &before, &caps_before)?;
