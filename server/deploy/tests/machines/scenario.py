@@ -65,8 +65,8 @@ def initialize(guests):
     run(INIT)
     await_health()
     for guest in guests:
-        # The sandbox must not force the fallback to epoll.
-        assert "[io_uring]" in guest.run(f"ls -l /proc/{guest.property('MainPID')}/fd")
+        # The sandbox must not force the fallback to epoll. `ls` fails if a connection closes meanwhile.
+        assert "[io_uring]" in guest.run(f"ls -l /proc/{guest.property('MainPID')}/fd", code=None)
     backups = "lockstep snapshot list shared/lockstep/ --json"
     wait("a node has saved a backup", lambda: json.loads(run(backups))["backups"], 600)
 
