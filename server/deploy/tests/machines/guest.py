@@ -17,6 +17,8 @@ KERNEL_OPTIONS = " ".join([
     "norandmaps nokaslr mitigations=off cryptomgr.notests init_on_alloc=0",
     # These checks fail at random on a busy host.
     "no_timer_check tsc=reliable",
+    # On a busy host, the TSC's calibration can make a clock run several times too fast. This one needs none.
+    "clocksource=hpet",
 ])
 
 
@@ -70,6 +72,7 @@ class Guest:
             return self.run("systemctl is-system-running --wait", None).strip() in ("running", "degraded")
 
         wait(f"{self.name} has booted", has_booted, 600)
+        assert self.run("cat /sys/devices/system/clocksource/clocksource0/current_clocksource") == "hpet\n"
 
     def run(self, script, code=0):
         """Runs a shell script as root, checks its exit code unless that is None, and returns its output."""
