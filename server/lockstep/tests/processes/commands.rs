@@ -94,6 +94,14 @@ fn unreachable_cluster_is_reported_before_the_timeout() {
     }
 }
 
+#[test]
+fn scheduled_backup_prints_only_its_error() {
+    let directory = directory();
+    let cli = Cli::new(directory.path()).at(&[free_port()]);
+    let output = cli.fails("snapshot save . --json --scheduled 1h --timeout 3s", 69, "cluster unavailable");
+    assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
+}
+
 /// A partitioned holder kills its command in time, even if the command ignores SIGTERM.
 #[test]
 fn command_is_killed_before_lock_is_regranted() {

@@ -224,6 +224,10 @@ async fn locate_leader(cluster: &mut Cluster, cell: CellId) -> Result<(String, S
 async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Failure> {
     let store = open_store(prefix)?;
     let mut cluster = args.cluster.clone();
+    if args.scheduled.is_some() {
+        // The node reports everything on stderr as the backup's error.
+        cluster.on_silence = None;
+    }
     let cells = cluster.discover_unique(None).await?;
     if cluster.id.is_drill() {
         return Err(Failure::new(
