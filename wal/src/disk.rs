@@ -257,7 +257,7 @@ pub enum DiskError {
     NotFound,
     /// The file already exists.
     AlreadyExists,
-    /// The directory is in use by another process.
+    /// The directory is in use by another process, or by a pending operation of one that has exited.
     Locked,
     /// The requested range extends past the end of the file.
     EndOfFile,
@@ -274,7 +274,10 @@ impl fmt::Display for DiskError {
             DiskError::NoSpace => f.write_str("no space left on the device"),
             DiskError::NotFound => f.write_str("no such file"),
             DiskError::AlreadyExists => f.write_str("file already exists"),
-            DiskError::Locked => f.write_str("the data directory is in use by another process"),
+            DiskError::Locked => f.write_str(
+                "the data directory is in use by another process, or a stopped node still has a write \
+                 pending on a slow or hung disk",
+            ),
             DiskError::EndOfFile => f.write_str("unexpected end of file"),
             DiskError::CannotOpen(errno) => {
                 write!(f, "cannot be opened: {}", std::io::Error::from_raw_os_error(*errno))
@@ -306,10 +309,11 @@ pub trait StorageRead {
 
 /// Blocking, read-write access to a data directory, used before the shard loop starts.
 pub trait Storage: StorageRead {
-    /// Locks the directory exclusively until this handle is dropped. Idempotent.
+    /// Locks the directory exclusively, until this handle is dropped and the operations of its logs have
+    /// ended. Idempotent.
     ///
     /// The lock is an flock on the directory itself, so there is no lock file to delete by mistake. Retries
-    /// briefly, because a killed process's ring can keep files open after it exits.
+    /// briefly, because the kernel releases a killed process's lock only after tearing down its rings.
     ///
     /// # Errors
     ///

@@ -203,7 +203,13 @@ impl MemoryDisk {
                 let replaces = self.names.contains_key(&to);
                 let is_snapshot = matches!(to, FileName::Snapshot { .. });
                 assert!(is_snapshot || !replaces, "only a snapshot rename may replace a file");
-                self.change_name(NameChange::Rename(from, to)).map(|()| Vec::new())
+                // The new name may need another block of the directory.
+                let is_full = self.used_bytes() + BLOCK_BYTES as u64 > self.capacity_bytes;
+                if fault.is_some() || (is_full && rng.bool_ppm(500_000)) {
+                    Err(DiskError::NoSpace)
+                } else {
+                    self.change_name(NameChange::Rename(from, to)).map(|()| Vec::new())
+                }
             }
             Action::Remove { file } => self.change_name(NameChange::Remove(file)).map(|()| Vec::new()),
         };
@@ -226,6 +232,9 @@ impl MemoryDisk {
 
     /// Simulates a process kill. In-flight operations may be partly applied. Unsynced data is kept, but does
     /// not become durable.
+    ///
+    /// No operation takes effect later. On a real host, the directory's lock ensures that: it lasts until the
+    /// last operation has ended, which can be long after the process has exited.
     pub fn kill(&mut self, rng: &mut Rng) {
         self.abandon_pending(rng);
         self.changes_left = None;

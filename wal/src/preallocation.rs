@@ -244,11 +244,18 @@ impl Log {
     /// fatal.
     fn on_preallocation_error(&mut self, step: Step, error: DiskError) {
         let file = match step {
-            Step::CreateStaging | Step::FillZeros { .. } if error == DiskError::NoSpace => {
-                return self.postpone_allocation(AllocationError::NoSpace);
+            // A rename needs space if the directory must grow.
+            Step::CreateStaging | Step::FillZeros { .. } | Step::RenameStaging
+                if error == DiskError::NoSpace =>
+            {
+                return self.postpone_allocation(AllocationError::NoSpace, Step::RemoveStaging);
+            }
+            // The catalog has dropped the segment. If its file stayed, retiring the next would leave a gap.
+            Step::RenameRetired(segment) if error == DiskError::NoSpace => {
+                return self.postpone_allocation(AllocationError::NoSpace, Step::RemoveRetired(segment));
             }
             Step::CreateStaging | Step::FillZeros { .. } if error == DiskError::NotFound => {
-                return self.postpone_allocation(AllocationError::NoDirectory);
+                return self.postpone_allocation(AllocationError::NoDirectory, Step::RemoveStaging);
             }
             // The file does not exist if its creation failed with ENOSPC, or the directory was emptied. The
             // log no longer needs it, and allocates a new segment if it lacks a spare.
@@ -270,10 +277,10 @@ impl Log {
         self.fail(Failure::Disk { file, error });
     }
 
-    fn postpone_allocation(&mut self, error: AllocationError) {
+    fn postpone_allocation(&mut self, error: AllocationError, removal: Step) {
         self.preallocator.blocked_by = Some(error);
         self.update_snapshot_interval(0);
-        self.preallocator.step = Some(Step::RemoveStaging);
+        self.preallocator.step = Some(removal);
     }
 
     /// The segments that recovery would need, and the spares that follow them. The log renames or removes a

@@ -14,6 +14,7 @@ use crate::layout::{BATCH_BYTES_MAX, BLOCK_BYTES};
 use crate::log::Tail;
 use crate::record::{Lsn, Record};
 use crate::recovery::{SegmentInspection, SegmentState};
+use crate::sector::{self, Sector};
 use crate::superblock::{SegmentHeader, Superblock};
 
 /// Callback that receives the recovered records in order. They are valid only if the scan succeeds.
@@ -128,8 +129,12 @@ impl Chain {
     ///
     /// Only one write is in flight, so any later batch, even a damaged one, proves that the expected batch
     /// was fully written.
-    fn successors(&self, bytes: &[u8], segment: SegmentSequence) -> Successors {
-        let header = claimed_batch(bytes, segment).filter(|(sequence, _)| *sequence == self.batch_sequence);
+    fn successors(&self, bytes: &[u8], position: Position) -> Successors {
+        // An old sector may hold a client's value, so its salt proves nothing.
+        let first = sector::classify(bytes, position.offset).next();
+        let is_old = matches!(first, Some(Sector::Stamped(stamp)) if stamp < self.batch_sequence);
+        let header = claimed_batch(bytes, position.segment)
+            .filter(|(sequence, _)| *sequence == self.batch_sequence && !is_old);
         let salts = header.map(|(_, salt)| salt).into_iter().chain(self.salt).collect();
         Successors { after: self.batch_sequence, salts }
     }
@@ -156,6 +161,12 @@ impl Scanner<'_> {
         FileName::Segment { shard: self.shard, sequence }
     }
 
+    /// The sequence of the last batch that the scan has found, whether valid or not, or 0.
+    fn last_sequence(&self) -> u64 {
+        let Some(chain) = self.chain else { return 0 };
+        if self.remains == Remains::Nothing { chain.batch_sequence - 1 } else { chain.batch_sequence }
+    }
+
     /// Returns the tail, or `None` if the log continues in the next segment.
     fn scan_segment(
         &mut self,
@@ -177,7 +188,7 @@ impl Scanner<'_> {
         let end = loop {
             let position = Position { segment: sequence, offset };
             let bytes = window.at(self.storage, offset)?;
-            let Some(batch) = Batch::verify(bytes, position) else {
+            let Some(batch) = verify_after(bytes, position, self.last_sequence()) else {
                 let Some(chain) = self.chain else { break End::NoFirstBatch };
                 self.remains = Remains::examine(bytes, position, chain.batch_sequence);
                 break if matches!(self.remains, Remains::Damaged { .. }) { End::Damaged } else { End::Open };
@@ -256,10 +267,11 @@ impl Scanner<'_> {
         let search_from = if end == End::Sealed { offset } else { offset + BLOCK_BYTES as u64 };
         let chain = self.chain.filter(|_| matches!(end, End::Open | End::Damaged));
         let successors = match chain {
-            Some(chain) => chain.successors(window.at(self.storage, offset)?, segment),
+            Some(chain) => chain.successors(window.at(self.storage, offset)?, position),
             None => Successors::default(),
         };
-        let found = window.find_batches(self.storage, segment, search_from, &successors)?;
+        let last_sequence = self.last_sequence();
+        let found = window.find_batches(self.storage, segment, search_from, last_sequence, &successors)?;
         let has_later_batch = found.has_batch || self.remains == Remains::LaterBatch;
         let mut before = found.first_entry;
         let next = later.first().filter(|(sequence, _)| *sequence == segment.next());
@@ -275,6 +287,7 @@ impl Scanner<'_> {
                     self.storage,
                     sequence,
                     BLOCK_BYTES as u64,
+                    last_sequence,
                     &Successors::default(),
                 )?;
                 later_segments_written |= found.has_batch;
@@ -381,6 +394,14 @@ impl Scanner<'_> {
     }
 }
 
+/// Parses a valid batch whose sequence is above `last_sequence`.
+///
+/// A client's value can imitate a whole batch, for the number that its segment gets once it is recycled. It
+/// cannot choose its sector's stamp, so the imitation has the sequence of the batch that carried it.
+fn verify_after(bytes: &[u8], position: Position, last_sequence: u64) -> Option<Batch> {
+    Batch::verify(bytes, position).filter(|batch| batch.header.sequence > last_sequence)
+}
+
 /// Recognizes batches written after a damaged batch, by their headers alone.
 #[derive(Debug, Default)]
 struct Successors {
@@ -434,20 +455,21 @@ impl Window {
         Ok(&self.bytes[at..])
     }
 
-    /// Searches each block from `offset` for batches of `segment` that verify or match `successors`. Stops at
-    /// the first entry.
+    /// Searches each block from `offset` for batches of `segment` that verify and follow `last_sequence`, or
+    /// that match `successors`. Stops at the first entry.
     fn find_batches(
         &mut self,
         storage: &mut dyn StorageRead,
         segment: SegmentSequence,
         mut offset: u64,
+        last_sequence: u64,
         successors: &Successors,
     ) -> Result<Found, RecoveryError> {
         let mut found = Found::default();
         while offset < self.file_bytes && found.first_entry.is_none() {
             let bytes = self.at(storage, offset)?;
             found.has_batch |= successors.matches(bytes, segment);
-            if let Some(batch) = Batch::verify(bytes, Position { segment, offset }) {
+            if let Some(batch) = verify_after(bytes, Position { segment, offset }, last_sequence) {
                 let entry = batch.records().find(|(_, record)| record.kind == RecordKind::Entry);
                 found.has_batch = true;
                 found.first_entry = entry.map(|(lsn, record)| RecordLocation::new(lsn, &record));

@@ -23,7 +23,7 @@ pub enum Fault {
     SyncError,
     /// A read fails.
     ReadError,
-    /// Creating or extending a file fails with ENOSPC.
+    /// Creating, extending or renaming a file fails with ENOSPC.
     NoSpace,
 }
 
@@ -32,10 +32,10 @@ impl Fault {
         let (is_write, is_sync, is_read, allocates) = match action {
             Action::Write { .. } => (true, false, false, false),
             Action::WriteZeros { .. } | Action::Extend { .. } => (true, false, false, true),
-            Action::Create { .. } => (false, false, false, true),
+            Action::Create { .. } | Action::Rename { .. } => (false, false, false, true),
             Action::Sync { .. } | Action::SyncDirectory => (false, true, false, false),
             Action::Read { .. } => (false, false, true, false),
-            Action::Rename { .. } | Action::Remove { .. } => (false, false, false, false),
+            Action::Remove { .. } => (false, false, false, false),
         };
         match self {
             Fault::LostWrite | Fault::MisdirectedWrite { .. } | Fault::WriteError => is_write,

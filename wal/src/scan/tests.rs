@@ -1,4 +1,4 @@
-//! Fuzz tests of the scan.
+//! Tests of the scan on handmade batches.
 
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{ClusterId, Incarnation, NodeId};
@@ -115,4 +115,85 @@ fn random_segments_are_rejected() {
             .expect_err("random data is rejected");
         assert_eq!(error, RecoveryError::BadSegmentHeader { file });
     }
+}
+
+/// A batch without records. A client can build one in a value, but the sector's stamp is then that of the
+/// batch which carries the value, so the imitation verifies only with that sequence.
+fn empty_batch(segment: u64, sequence: u64) -> BatchHeader {
+    BatchHeader {
+        segment: SegmentSequence(segment),
+        sequence,
+        first_lsn: Lsn(1),
+        salt: 0,
+        previous_checksum: 0,
+        record_count: 0,
+        oldest_needed: SegmentSequence(1),
+        seals: None,
+    }
+}
+
+/// Writes a batch of one block with the given stamp, and returns its checksum.
+fn write_block(disk: &mut MemoryDisk, header: BatchHeader, block: u64, stamp: u64) -> u32 {
+    let offset = block * BLOCK_BYTES as u64;
+    let mut extent = [0; BLOCK_BYTES];
+    let checksum = header.encode(&[], offset, &mut extent);
+    sector::stamp(&mut extent[..SECTOR_BYTES], offset, stamp);
+    let file = FileName::Segment { shard: ShardId(0), sequence: header.segment };
+    disk.write_durable(file, offset, &extent).unwrap();
+    checksum
+}
+
+/// A log with batches 1 to 3 in blocks 1 to 3 of its first segment. The last one seals it, if `seals` is set.
+fn three_batches(seals: Option<SegmentSequence>) -> MemoryDisk {
+    let mut disk = MemoryDisk::new();
+    crate::format(&mut disk, &superblock()).unwrap();
+    let (mut log, _) = crate::Log::open(&mut disk, &superblock(), ShardId(0), 0, &mut |_, _| {}).unwrap();
+    // Allocates the next segment.
+    disk.run_until_idle(&mut log, &mut Rng::new(1));
+    let mut previous_checksum = 0;
+    for sequence in 1..=3 {
+        let seals = seals.filter(|_| sequence == 3);
+        let header = BatchHeader { previous_checksum, seals, ..empty_batch(1, sequence) };
+        previous_checksum = write_block(&mut disk, header, sequence, sequence);
+    }
+    disk
+}
+
+fn next_sequence(disk: &mut MemoryDisk) -> Result<u64, RecoveryError> {
+    let scan = scan(disk, &superblock(), ShardId(0), DamagedLastBatch::Reject, &mut |_, _| {})?;
+    Ok(scan.tail.batch_sequence)
+}
+
+#[test]
+fn imitated_batch_in_a_recycled_segment_is_ignored() {
+    for seals in [None, Some(SegmentSequence(2))] {
+        // At the end of the log or behind its seal, further on, and in the next segment.
+        for (segment, block) in [(1, 4), (1, 5), (1, 100), (2, 5)] {
+            let mut disk = three_batches(seals);
+            write_block(&mut disk, empty_batch(segment, 3), block, 3);
+            assert_eq!(next_sequence(&mut disk), Ok(4), "segment {segment}, block {block}, {seals:?}");
+            write_block(&mut disk, empty_batch(segment, 5), block, 5);
+            assert!(next_sequence(&mut disk).is_err(), "a real later batch proves a loss");
+        }
+    }
+}
+
+#[test]
+fn imitated_batch_in_a_torn_write_is_ignored() {
+    let mut disk = three_batches(None);
+    write_block(&mut disk, empty_batch(1, 4), 5, 4);
+    assert_eq!(next_sequence(&mut disk), Ok(4));
+    // No torn write reaches this far, so nothing explains the batch.
+    let mut disk = three_batches(None);
+    write_block(&mut disk, empty_batch(1, 4), 100, 4);
+    assert!(next_sequence(&mut disk).is_err());
+}
+
+/// Two values can imitate the header of the next batch and that of its successor, with a salt of their choice.
+#[test]
+fn imitated_headers_cannot_supply_their_own_salt() {
+    let mut disk = three_batches(None);
+    write_block(&mut disk, BatchHeader { salt: 9, ..empty_batch(1, 4) }, 4, 1);
+    write_block(&mut disk, BatchHeader { salt: 9, ..empty_batch(1, 5) }, 6, 2);
+    assert_eq!(next_sequence(&mut disk), Ok(4));
 }

@@ -1,7 +1,7 @@
 //! A full disk is recoverable. Other disk errors are fatal.
 
 use lockstep_wal::RecoveryError;
-use lockstep_wal::disk::{DiskError, Storage};
+use lockstep_wal::disk::{Action, DiskError, FileName, Storage};
 use lockstep_wal::layout::{SEGMENT_BYTES_MIN, SPARE_SEGMENTS};
 use lockstep_wal::memory::{Fault, MemoryDisk};
 use lockstep_wal::{AppendError, Failure, Lsn, RecordKind, format};
@@ -124,6 +124,54 @@ fn partial_segment_is_removed_on_full_disk() {
     harness.disk.set_capacity(capacity_for(4) + SEGMENT_BYTES_MIN / 2);
     fill(&mut harness, 1, |harness| harness.log.is_low_on_space());
     assert!(harness.disk.free_bytes().unwrap() >= SEGMENT_BYTES_MIN / 2);
+}
+
+/// Runs until idle while the renames of segments fail, as in a directory that cannot grow. Returns the
+/// files that were not renamed.
+fn run_without_renames(harness: &mut Harness) -> Vec<FileName> {
+    let mut refused = Vec::new();
+    while let Some(op) = harness.log.poll_op() {
+        if let Action::Rename { from, to: FileName::Segment { .. } } = op.action {
+            harness.disk.schedule(Fault::NoSpace);
+            refused.push(from);
+        }
+        harness.execute(op);
+        assert_eq!(harness.log.failure(), None);
+        harness.inspect().expect("the segments have no gap");
+    }
+    refused
+}
+
+#[test]
+fn rename_without_space_postpones_the_allocation() {
+    for is_recycling in [false, true] {
+        let mut harness = Harness::new(1);
+        harness.entries(CELL, 1, 1..=60, 30_000);
+        if is_recycling {
+            harness.release(CELL, 1, 59);
+        }
+        let mut index = 60;
+        let refused = loop {
+            index += 1;
+            assert!(index < 100, "a rotation needs a new spare");
+            harness.entry(CELL, 1, index, &payload(1, index, 30_000));
+            let refused = run_without_renames(&mut harness);
+            if !refused.is_empty() {
+                break refused;
+            }
+        };
+        assert_eq!(matches!(refused[0], FileName::Segment { .. }), is_recycling);
+        assert!(harness.log.is_low_on_space());
+        assert!(harness.files().iter().all(|file| !refused.contains(file)), "their space is freed");
+
+        harness.log.update_free_space(u64::MAX);
+        harness.run_until_idle();
+        assert!(!harness.log.is_low_on_space());
+        harness.entries(CELL, 1, index + 1..=150, 30_000);
+        harness.release(CELL, 1, 149);
+        harness.entries(CELL, 1, 151..=200, 30_000);
+        assert_eq!(indexes(&harness.power_cycle(), CELL).last(), Some(&200));
+    }
 }
 
 #[test]
