@@ -43,7 +43,7 @@ fn create() -> anyhow::Result<(TempDir, LogWriter)> {
     };
     format(&mut DataDirectory::open(data.path())?, &superblock)?;
     let (log, _) = recover(&data, 1)?;
-    let writer = LogWriter::new(data.path(), log, Term(1), LogIndex(0))?;
+    let writer = LogWriter::new(&DataDirectory::open(data.path())?, log, Term(1), LogIndex(0))?;
     Ok((data, writer))
 }
 

@@ -74,7 +74,7 @@ impl LargeState {
             }
         })?;
         ensure!(decode_error.is_none(), "failed to decode an existing entry: {decode_error:?}");
-        let log = LogWriter::new(data, log, term, bench.index)?;
+        let log = LogWriter::new(&directory, log, term, bench.index)?;
         bench.record_entries(true);
         let clients = Clients { clients: bench.fill(sessions, locks_each), cursor: 0 };
         let mut large = LargeState { bench, clients, log };

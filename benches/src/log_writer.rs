@@ -1,10 +1,9 @@
 //! Writes one cell's log to real files, with the shard's WAL and disk driver.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lockstep_io::storage::LogDisk;
+use lockstep_io::storage::{DataDirectory, LogDisk};
 use lockstep_io::{Driver, Ring, RingConfig, Token};
 use lockstep_wal::{Log, RecordKind, SnapshotId, SnapshotOutcome};
 use lockstep_wire::{LogIndex, Term};
@@ -28,7 +27,7 @@ impl LogWriter {
     /// # Errors
     ///
     /// Fails without io_uring, or if the directory cannot be opened.
-    pub fn new(data: &Path, log: Log, term: Term, last: LogIndex) -> anyhow::Result<LogWriter> {
+    pub fn new(data: &DataDirectory, log: Log, term: Term, last: LogIndex) -> anyhow::Result<LogWriter> {
         let config = RingConfig { submission_entries: 64, completion_entries: 256, registered_files: 64 };
         let ring = Ring::new(config).context("failed to set up io_uring")?;
         let disk = LogDisk::new(&ring, data, Token(0))?;

@@ -5,6 +5,7 @@ use std::net::{Shutdown, SocketAddr};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags};
@@ -126,6 +127,14 @@ pub trait SocketIo {
 /// Operations with different tokens from a range of [`LogDisk::TOKENS`](crate::storage::LogDisk::TOKENS)
 /// never queue behind each other.
 pub trait FileIo {
+    /// Keeps `lock` open until the driver is dropped and all file operations that start after this call have
+    /// ended, even if the process exits first. A write can stay in the block layer for any length of time.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a ring cannot register another file.
+    fn hold_lock(&self, lock: Arc<OwnedFd>) -> io::Result<()>;
+
     /// Takes ownership of a file or directory.
     fn adopt_file(&self, fd: OwnedFd) -> File;
 

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use io_uring::opcode;
 use io_uring::types::Fd;
@@ -22,6 +23,14 @@ use crate::op::Op;
 use crate::ring::{Ring, entry_on};
 
 impl FileIo for Ring {
+    /// The kernel closes the registered files of a ring only after its last operation has completed. That
+    /// order is not a documented interface, so process tests check it.
+    fn hold_lock(&self, lock: Arc<OwnedFd>) -> io::Result<()> {
+        let index = self.descriptors.borrow_mut().registered_free.pop();
+        let index = index.ok_or_else(|| io::Error::other("the ring's table of registered files is full"))?;
+        self.uring.borrow().submitter().register_files_update(index, &[lock.as_raw_fd()]).map(drop)
+    }
+
     fn adopt_file(&self, fd: OwnedFd) -> File {
         let raw = fd.as_raw_fd();
         let mut descriptors = self.descriptors.borrow_mut();

@@ -43,7 +43,8 @@ pub struct RingConfig {
     /// Completion queue size, a power of two. Excess completions go to the kernel's overflow list.
     pub completion_entries: u32,
     /// Size of the registered file table, or 0 to disable it. Registration makes operations on long-lived
-    /// files slightly cheaper. Files that do not fit use plain descriptors.
+    /// files slightly cheaper. Files that do not fit use plain descriptors. A
+    /// [lock](crate::FileIo::hold_lock) needs an entry.
     pub registered_files: u32,
 }
 
@@ -385,14 +386,14 @@ impl Drop for Ring {
                 break;
             }
         }
+        if self.ops_in_flight() > 0 {
+            // Leak the memory, because the kernel may still access it. Closing the descriptors is safe, since
+            // the kernel holds its own file references. The files stay registered; see `FileIo::hold_lock`.
+            return;
+        }
         if self.has_registered_files {
             // Close registered files now. On failure, the kernel closes them later.
             let _ = self.uring.borrow().submitter().unregister_files();
-        }
-        if self.ops_in_flight() > 0 {
-            // Leak the memory, because the kernel may still access it. Closing the descriptors is safe, since
-            // the kernel holds its own file references.
-            return;
         }
         let mut groups = self.groups.borrow_mut();
         for id in 0..groups.len() {

@@ -13,7 +13,7 @@ mod log_disk;
 mod read_only;
 
 pub use directory::DataDirectory;
-pub use log_disk::LogDisk;
+pub use log_disk::{LogDisk, Shortage};
 pub use read_only::ReadOnlyDirectory;
 
 use std::io;
@@ -28,25 +28,26 @@ use crate::driver::CREATE_MODE;
 
 /// Like `openat`, but falls back to buffered I/O if `flags` contains O_DIRECT and the file system refuses it.
 ///
+/// Drops the file's cached pages, so that reads show what is on the disk. A page stays cached and clean after
+/// its sync has failed or its sector was damaged, and some file systems accept O_DIRECT but ignore it.
+///
 /// # Errors
 ///
-/// Returns any other error from `openat`.
+/// Returns any other error from `openat`, or that of `fadvise`.
 pub fn open_or_buffered(
     directory: impl AsFd,
     path: impl AsRef<Path>,
     flags: OFlags,
 ) -> rustix::io::Result<OwnedFd> {
-    match openat(&directory, path.as_ref(), flags, CREATE_MODE) {
+    let file = match openat(&directory, path.as_ref(), flags, CREATE_MODE) {
+        // The kernel creates the file before it refuses O_DIRECT.
         Err(Errno::INVAL) if flags.contains(OFlags::DIRECT) => {
-            // The kernel creates the file before it refuses O_DIRECT.
-            let file = openat(&directory, path.as_ref(), flags - OFlags::DIRECT - OFlags::EXCL, CREATE_MODE)?;
-            // A failed sync leaves its pages cached and clean. Recovery must not mistake them for durable
-            // data.
-            fadvise(&file, 0, None, Advice::DontNeed)?;
-            Ok(file)
+            openat(&directory, path.as_ref(), flags - OFlags::DIRECT - OFlags::EXCL, CREATE_MODE)?
         }
-        outcome => outcome,
-    }
+        outcome => outcome?,
+    };
+    fadvise(&file, 0, None, Advice::DontNeed)?;
+    Ok(file)
 }
 
 /// Returns the free space. File systems that report no size, such as ramfs and some FUSE ones, count as 1

@@ -60,7 +60,7 @@ pub struct Node {
     directory_writer: JoinHandle<()>,
     exits: mpsc::Receiver<Result<(), ShardError>>,
     /// Holds the directory lock for the node's lifetime.
-    _directory: DataDirectory,
+    _directory: Arc<DataDirectory>,
 }
 
 impl Node {
@@ -83,6 +83,7 @@ impl Node {
         }
         let open_files = raise_open_files() / open_file_shares(config.has_proxy);
         let LockedDirectory { directory, superblock } = locked;
+        let directory = Arc::new(directory);
         let placement = superblock.placement();
         let views = assign_cpus(placement, config.shard_cpus.as_ref())?;
         level::mark_used(&config.data)
@@ -118,7 +119,7 @@ impl Node {
                     placement,
                     timing: config.timing.to_wire(),
                 },
-                data: config.data.clone(),
+                directory: Arc::clone(&directory),
                 superblock,
                 salt: random()?,
                 cells: cell_configs(&config, &superblock, shard, backend)?,

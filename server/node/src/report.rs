@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_core::raft::Stall;
 use lockstep_core::{AuditEvent, AuditOutcome, Report};
+use lockstep_io::storage::Shortage;
 use lockstep_io::{Driver, Socket};
 use lockstep_shard::{LogEvent, Remote};
 use lockstep_wire::policy::PrincipalId;
@@ -35,7 +36,7 @@ enum Kind {
     Eviction,
     ConnectionLimit,
     AcceptFailed,
-    OutOfDescriptors,
+    DiskPostponed,
     /// Split by a hash of the cause, so that one misconfigured client does not hide other failures.
     TlsFailed(u64),
     TlsClosed,
@@ -95,14 +96,20 @@ impl Reporter {
         }
     }
 
-    /// Logs that the WAL waits for a free descriptor.
-    pub(crate) fn out_of_descriptors(&mut self) {
-        if let Some(suppressed) = self.admit(Kind::OutOfDescriptors, Instant::now()) {
-            tracing::warn!(
+    /// Logs that the WAL waits for a free descriptor or thread.
+    pub(crate) fn disk_postponed(&mut self, shortage: Shortage) {
+        let Some(suppressed) = self.admit(Kind::DiskPostponed, Instant::now()) else { return };
+        match shortage {
+            Shortage::Descriptors => tracing::warn!(
                 suppressed,
                 "cannot open a log or snapshot file: too many open files; retrying. \
                  Check the open file limit of this process, and fs.file-max"
-            );
+            ),
+            Shortage::Threads => tracing::warn!(
+                suppressed,
+                "the kernel lacks the resources for a disk operation; retrying. \
+                 Check the limit on threads: pids.max of the cgroup, TasksMax in systemd, or `ulimit -u`"
+            ),
         }
     }
 

@@ -10,7 +10,6 @@ mod recovery;
 pub(crate) mod tls_layer;
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -18,6 +17,7 @@ use std::time::{Duration, Instant};
 use host::SystemHost;
 use lockstep_core::Time;
 use lockstep_core::hello::{Identity, Port};
+use lockstep_io::storage::DataDirectory;
 use lockstep_io::{Backend, RingConfig};
 use lockstep_shard::{ClientBudget, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
@@ -54,7 +54,8 @@ pub(crate) struct ShardPlan {
     pub(crate) cpu: Option<u16>,
     pub(crate) backend: Backend,
     pub(crate) identity: Identity,
-    pub(crate) data: PathBuf,
+    /// The locked data directory.
+    pub(crate) directory: Arc<DataDirectory>,
     pub(crate) superblock: lockstep_wal::Superblock,
     /// Distinguishes this run's WAL batches from those of earlier runs.
     pub(crate) salt: u64,
@@ -161,7 +162,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         let instant = Instant::now();
         let now = time_since(plan.origin, instant);
         shard.begin_iteration(now);
-        host.retry_opens(instant);
+        host.retry_disk(instant);
         if plan.stop.is_hurried.load(Ordering::Acquire) {
             shard.hurry();
         }

@@ -16,6 +16,7 @@ INIT = documented("setup.md", "export LOCKSTEP_TLS_CA")
 EXPORTS = "".join(line for line in INIT.splitlines(keepends=True) if line.startswith("export "))
 # The guide's timing for oversubscribed hosts.
 TIMING = "[timing]\nheartbeat_ms = 100\nelection_ms_min = 1000\nelection_ms_max = 2000\n"
+THROTTLED = "/sys/fs/cgroup/throttled"
 APT = "DEBIAN_FRONTEND=noninteractive apt-get --yes"
 
 
@@ -124,6 +125,32 @@ def maintain(guests):
     print("ok: the holder has kept its lock", flush=True)
 
 
+def stop_with_pending_write(guest, signal):
+    """The directory must stay locked until the write lands, which depends on how this kernel tears down a ring."""
+    operator("lockstep transfer-leader --to 1 --timeout 2m")
+    pid = guest.property("MainPID")
+    guest.run(f"""
+        echo +io > /sys/fs/cgroup/cgroup.subtree_control
+        mkdir -p {THROTTLED}
+        echo $(< /sys/block/vdb/dev) wbps=2 > {THROTTLED}/io.max
+        echo {pid} > {THROTTLED}/cgroup.procs
+    """)
+    operator("lockstep lock /ls/demo/pending --ttl 30s --timeout 2m -- true")
+    wait(f"a write of {guest.name} is stuck", lambda: "disk stalled" in operator("lockstep health", None))
+    guest.run(f"kill -{signal} {pid} && systemctl stop --no-block lockstep")
+    # The process cannot be reaped if one of its threads waits for the disk.
+    wait(f"SIG{signal} has ended the node", lambda: "(zombie)" in guest.run(f"cat /proc/{pid}/status || echo '(zombie)'"))
+    threads = guest.run(f"cat /proc/{pid}/task/*/comm 2> /dev/null || true").split()
+    guest.run("flock --wait 10 --conflict-exit-code 75 /var/lib/lockstep true", 75)
+    print(f"ok: the directory is still locked; remaining threads: {threads}", flush=True)
+    guest.run(f"""
+        echo $(< /sys/block/vdb/dev) wbps=max > {THROTTLED}/io.max
+        flock --wait 60 /var/lib/lockstep true
+        systemctl restart lockstep
+    """)
+    await_health()
+
+
 def admit_clients(hosts):
     """Returns two clients for each node's proxy, which fail over to the others."""
     namespaces = [f"app{number}" for number in range(2 * len(hosts))]
@@ -159,6 +186,8 @@ def main():
     check_host_warnings(guests[2])
     initialize(guests)
     maintain(guests)
+    for signal in ["KILL", "TERM"]:
+        stop_with_pending_write(guests[2], signal)
 
     clients = admit_clients([guest.host for guest in guests])
     for victims in [guests[2:], guests]:

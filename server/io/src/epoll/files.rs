@@ -30,6 +30,8 @@ type Finished = Box<dyn FnOnce() -> (Option<Key>, Completion<'static>) + Send>;
 pub(super) struct Workers {
     queues: Vec<Sender<Job>>,
     finished: Receiver<Finished>,
+    /// Each job owns a clone until it ends. If the process exits, its descriptors outlast its last thread.
+    locks: Arc<Vec<Arc<OwnedFd>>>,
 }
 
 impl Workers {
@@ -50,7 +52,7 @@ impl Workers {
             })?;
             queues.push(queue);
         }
-        Ok(Self { queues, finished })
+        Ok(Self { queues, finished, locks: Arc::default() })
     }
 
     pub(super) fn run<T: Send + 'static>(
@@ -60,8 +62,10 @@ impl Workers {
         work: impl FnOnce() -> T + Send + 'static,
         complete: fn(Token, T) -> Completion<'static>,
     ) {
+        let locks = Arc::clone(&self.locks);
         let job: Job = Box::new(move || {
             let result = work();
+            drop(locks);
             Box::new(move || (file, complete(token, result)))
         });
         let worker = usize::try_from(token.0 % LogDisk::TOKENS).expect("there are few workers");
@@ -74,7 +78,7 @@ impl Workers {
 }
 
 impl Drop for Workers {
-    /// Waits for in-flight writes, because the caller may unlock the data directory next.
+    /// Waits briefly for the jobs in flight, so that the data directory is normally unlocked afterwards.
     fn drop(&mut self) {
         self.queues.clear();
         let deadline = Instant::now() + DROP_TIMEOUT;
@@ -99,6 +103,11 @@ impl Epoll {
 }
 
 impl FileIo for Epoll {
+    fn hold_lock(&self, lock: Arc<OwnedFd>) -> io::Result<()> {
+        Arc::make_mut(&mut self.state.borrow_mut().workers.locks).push(lock);
+        Ok(())
+    }
+
     fn adopt_file(&self, fd: OwnedFd) -> File {
         self.state.borrow_mut().descriptors.insert_file(fd)
     }

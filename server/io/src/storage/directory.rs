@@ -1,12 +1,13 @@
 //! Blocking access to a data directory at startup. A running log uses [`LogDisk`](super::LogDisk) instead.
 //!
-//! [`DataDirectory`] holds the advisory lock that excludes other processes, so keep it alive until the
-//! process exits.
+//! [`DataDirectory`] takes the advisory lock that excludes other processes. It shares the lock with the
+//! driver of each `LogDisk`, because a write that landed after the unlock would damage the next node's log.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lockstep_wal::disk::{DiskError, FileName, Storage, StorageRead};
@@ -29,7 +30,7 @@ pub(super) const BOUNCE_BYTES: usize = 256 * 1024;
 pub struct DataDirectory {
     path: PathBuf,
     /// Holds the flock. Unlike a lock file, the directory cannot be removed while it contains a log.
-    directory: OwnedFd,
+    pub(super) directory: Arc<OwnedFd>,
     is_locked: bool,
     files: BTreeMap<FileName, OwnedFd>,
     bounce: AlignedBuf,
@@ -44,7 +45,7 @@ impl DataDirectory {
     /// read-only.
     pub fn open(path: &Path) -> io::Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let directory = rustix::fs::open(path, flags, Mode::empty())?;
+        let directory = Arc::new(rustix::fs::open(path, flags, Mode::empty())?);
         check_access(&directory, OFlags::RDWR)?;
         let bounce = AlignedBuf::zeroed(BOUNCE_BYTES);
         Ok(Self { path: path.to_owned(), directory, is_locked: false, files: BTreeMap::new(), bounce })
@@ -111,7 +112,16 @@ pub(super) fn check_access(directory: &OwnedFd, access: OFlags) -> io::Result<()
 fn create_all(path: &Path, sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     let missing = std::path::absolute(path)?.ancestors().take_while(|ancestor| !ancestor.exists()).count();
     std::fs::create_dir_all(path)?;
-    path.canonicalize()?.ancestors().skip(1).take(missing.max(1)).try_for_each(sync)
+    match path.canonicalize()?.ancestors().skip(1).take(missing.max(1)).try_for_each(sync) {
+        // The operator has created the directory, in a parent that may have mode 711 or be on squashfs.
+        Err(error)
+            if missing == 0
+                && matches!(error.raw_os_error(), Some(libc::EACCES | libc::EINVAL | libc::EROFS)) =>
+        {
+            Ok(())
+        }
+        outcome => outcome,
+    }
 }
 
 pub(super) fn retry<T>(mut call: impl FnMut() -> rustix::io::Result<T>) -> Result<T, DiskError> {
@@ -279,5 +289,17 @@ mod tests {
         })
         .unwrap();
         assert_eq!(synced, [root.join("a/b"), root.join("a"), root]);
+    }
+
+    #[test]
+    fn only_an_existing_directory_may_have_a_parent_that_cannot_be_synced() {
+        let root = tempfile::tempdir().unwrap();
+        let fail_with = |errno| move |_: &Path| Err(io::Error::from_raw_os_error(errno));
+        for errno in [libc::EACCES, libc::EINVAL, libc::EROFS] {
+            let path = root.path().join(errno.to_string());
+            create_all(&path, fail_with(errno)).expect_err("the new directory is not durable");
+            create_all(&path, fail_with(errno)).expect("the directory exists");
+            create_all(&path, fail_with(libc::EIO)).expect_err("the disk has failed");
+        }
     }
 }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use lockstep_wal::Log;
 use lockstep_wal::disk::{Action, DiskDone, DiskError, DiskOp, FileName, Lane, ShardId};
@@ -19,7 +20,7 @@ use lockstep_wal::layout::{
 };
 use rustix::fs::OFlags;
 
-use super::directory::list;
+use super::directory::{DataDirectory, list};
 use super::{disk_error, open_or_buffered};
 use crate::aligned::AlignedBuf;
 use crate::completion::{Completion, Token};
@@ -51,8 +52,40 @@ struct LaneState {
     /// `None` while an operation uses it.
     buffer: Option<AlignedBuf>,
     running: Option<RunningOp>,
-    /// See [`LogDisk::retry_opens`].
-    awaits_descriptor: bool,
+    /// Why the running operation waits for [`LogDisk::retry_postponed`].
+    postponed_by: Option<Shortage>,
+}
+
+/// A temporary lack of resources, because of which the kernel did not run an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shortage {
+    /// The process or the system has no free file descriptor.
+    Descriptors,
+    /// io_uring cannot start a worker thread (ECANCELED), or the kernel lacks another resource (EAGAIN).
+    Threads,
+}
+
+impl Shortage {
+    fn of(completion: &Completion<'_>) -> Option<Shortage> {
+        let error = match completion {
+            Completion::Opened { result, .. } => result.as_ref().err(),
+            Completion::Written { result, .. } | Completion::Read { result, .. } => result.as_ref().err(),
+            Completion::Synced { result, .. }
+            | Completion::Renamed { result, .. }
+            | Completion::Unlinked { result, .. } => result.as_ref().err(),
+            _ => None,
+        };
+        match (completion, error?.raw_os_error()?) {
+            (Completion::Opened { .. }, libc::EMFILE | libc::ENFILE) => Some(Shortage::Descriptors),
+            // Only a driver's drop cancels file operations, and it delivers no completions. So this
+            // operation never ran.
+            (_, libc::ECANCELED) => Some(Shortage::Threads),
+            // A sync that ran and failed may have discarded its pages, so that a retry would succeed.
+            (Completion::Synced { .. }, _) => None,
+            (_, libc::EAGAIN) => Some(Shortage::Threads),
+            _ => None,
+        }
+    }
 }
 
 struct UnlinkedFile {
@@ -74,21 +107,19 @@ impl LogDisk {
     /// Number of consecutive tokens that a driver uses.
     pub const TOKENS: u64 = LANES as u64 + 2;
 
-    /// Creates a driver for the data directory at `path`. It uses [`TOKENS`](Self::TOKENS) consecutive
-    /// tokens, starting at `first_token`.
+    /// Creates a driver for a data directory, whose lock then lasts until the last operation has ended. It
+    /// uses [`TOKENS`](Self::TOKENS) consecutive tokens, starting at `first_token`.
     ///
     /// # Errors
     ///
-    /// Fails if the directory cannot be resolved or opened.
-    pub fn new(driver: &dyn Driver, path: &Path, first_token: Token) -> io::Result<Self> {
+    /// Fails if the directory cannot be resolved or opened, or if `driver` cannot hold its lock.
+    pub fn new(driver: &dyn Driver, data: &DataDirectory, first_token: Token) -> io::Result<Self> {
+        driver.hold_lock(Arc::clone(&data.directory))?;
         // An absolute path is unaffected by changes of the working directory.
-        let path = path.canonicalize()?;
+        let path = data.path().canonicalize()?;
         let directory: OwnedFd = std::fs::File::open(&path)?.into();
-        let lane = |len| LaneState {
-            buffer: Some(AlignedBuf::zeroed(len)),
-            running: None,
-            awaits_descriptor: false,
-        };
+        let lane =
+            |len| LaneState { buffer: Some(AlignedBuf::zeroed(len)), running: None, postponed_by: None };
         Ok(Self {
             directory: driver.adopt_file(directory),
             path,
@@ -164,21 +195,21 @@ impl LogDisk {
         while let Some(op) = log.poll_op() {
             self.start(driver, op, |bytes| log.fill(op.id, bytes));
         }
-        self.retry_opens(driver);
+        self.retry_postponed(driver);
         self.reclaim_step(driver);
     }
 
-    /// Resubmits the operations that could not open their file, because the process or the system had no free
-    /// descriptor. To the log, they are only slow. Returns whether there were any.
-    pub fn retry_opens(&mut self, driver: &dyn Driver) -> bool {
-        let mut has_retried = false;
+    /// Resubmits the operations that a [`Shortage`] has postponed. To the log, they are only slow. Returns the
+    /// cause of one, if there were any.
+    pub fn retry_postponed(&mut self, driver: &dyn Driver) -> Option<Shortage> {
+        let mut cause = None;
         for index in 0..LANES {
-            if std::mem::take(&mut self.lanes[index].awaits_descriptor) {
+            if let Some(shortage) = self.lanes[index].postponed_by.take() {
                 self.submit(driver, index);
-                has_retried = true;
+                cause = Some(shortage);
             }
         }
-        has_retried
+        cause
     }
 
     /// The data directory.
@@ -243,18 +274,19 @@ impl LogDisk {
         };
         let running = self.lanes[index].running.expect("lane has a running operation");
         let action = running.op.action;
+        if let Some(shortage) = Shortage::of(&completion) {
+            if let Completion::Written { buffer, .. } | Completion::Read { buffer, .. } = completion {
+                self.return_buffer(index, action, buffer);
+            }
+            self.lanes[index].postponed_by = Some(shortage);
+            return;
+        }
         let outcome = match completion {
             Completion::Opened { result: Err(error), .. }
                 if running.direct && error.raw_os_error() == Some(libc::EINVAL) =>
             {
                 self.lanes[index].running = Some(RunningOp { direct: false, ..running });
                 Outcome::Continue
-            }
-            Completion::Opened { result: Err(error), .. }
-                if matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) =>
-            {
-                self.lanes[index].awaits_descriptor = true;
-                return;
             }
             Completion::Opened { result, .. } => self.on_opened(driver, action, result),
             Completion::Written { buffer, result, .. } => {

@@ -136,7 +136,7 @@ fn durable_entries_survive_rotations_and_restarts(backend: Backend) {
             "a snapshot covers the rest"
         );
         let driver = small_driver(backend);
-        let mut disk = LogDisk::new(&*driver, directory.path(), Token(40)).expect("a driver");
+        let mut disk = LogDisk::new(&*driver, &storage, Token(40)).expect("a driver");
         for round in 0..300 {
             let mut last = Lsn(0);
             for _ in 0..=round % 9 {
@@ -172,7 +172,7 @@ fn drop_during_write_keeps_durable_entries(backend: Backend) {
     let mut next = 1;
     let mut durable = 0;
     for start in 0..15_u64 {
-        let (_storage, mut log, entries) = recover(directory.path(), start);
+        let (storage, mut log, entries) = recover(directory.path(), start);
         let last = entries.last().map_or(0, |(index, _)| index.0);
         assert!(last >= durable, "entry {durable} was durable, and the log ends at {last}");
         assert!(last < next, "the log holds only what was appended");
@@ -181,7 +181,7 @@ fn drop_during_write_keeps_durable_entries(backend: Backend) {
         }
         next = last + 1;
         let driver = small_driver(backend);
-        let mut disk = LogDisk::new(&*driver, directory.path(), Token(40)).expect("a driver");
+        let mut disk = LogDisk::new(&*driver, &storage, Token(40)).expect("a driver");
         for _ in 0..start + 3 {
             let lsn = append(&mut log, next);
             next += 1;
@@ -201,9 +201,9 @@ fn drop_during_write_keeps_durable_entries(backend: Backend) {
 fn reads_old_segments_while_appending(backend: Backend) {
     let directory = directory();
     format_directory(directory.path());
-    let (_storage, mut log, _) = recover(directory.path(), 7);
+    let (storage, mut log, _) = recover(directory.path(), 7);
     let driver = small_driver(backend);
-    let mut disk = LogDisk::new(&*driver, directory.path(), Token(40)).expect("a driver");
+    let mut disk = LogDisk::new(&*driver, &storage, Token(40)).expect("a driver");
     let mut last = Lsn(0);
     for index in 1..=1000 {
         last = append(&mut log, index);
@@ -232,8 +232,9 @@ fn reads_old_segments_while_appending(backend: Backend) {
 
 fn removed_file_is_unlinked_then_reclaimed_incrementally(backend: Backend) {
     let directory = directory();
+    let storage = DataDirectory::open(directory.path()).expect("opens");
     let driver = small_driver(backend);
-    let mut disk = LogDisk::new(&*driver, directory.path(), Token(40)).expect("a driver");
+    let mut disk = LogDisk::new(&*driver, &storage, Token(40)).expect("a driver");
     let file = FileName::Snapshot { cell: CELL, index: LogIndex(7) };
     let path = directory.path().join(file.to_string());
     std::fs::write(&path, vec![7; 3 * 1024 * 1024 + 4096]).expect("written");

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use lockstep_io::storage::{DataDirectory, LogDisk, ReadOnlyDirectory};
-use lockstep_io::{Backend, Driver, Token};
+use lockstep_io::storage::{DataDirectory, LogDisk, ReadOnlyDirectory, Shortage};
+use lockstep_io::{Backend, Completion, Driver, RingConfig, Token};
 use lockstep_local::latency::latency_limit;
 use lockstep_wal::disk::{
     Action, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence, ShardId, Storage, StorageRead,
@@ -18,7 +18,9 @@ use crate::{directory, run_until, small_driver};
 
 conformance!(
     segment_is_prepared_written_read_and_removed_through_the_driver,
-    snapshot_is_appended_and_replaces_existing_file
+    snapshot_is_appended_and_replaces_existing_file,
+    driver_holds_the_lock_until_it_is_dropped,
+    operation_that_never_ran_is_retried_later
 );
 
 const SHARD: ShardId = ShardId(0);
@@ -96,6 +98,78 @@ fn lock_waits_briefly_for_release() {
     releaser.join().expect("join thread");
 }
 
+fn driver_holds_the_lock_until_it_is_dropped(backend: Backend) {
+    let directory = directory();
+    let mut owner = DataDirectory::open(directory.path()).expect("opens");
+    owner.lock().expect("locked");
+    let driver = small_driver(backend);
+    LogDisk::new(&*driver, &owner, Token(500)).expect("a driver");
+    drop(owner);
+    let mut next = DataDirectory::open(directory.path()).expect("opens");
+    assert_eq!(next.lock(), Err(DiskError::Locked));
+    drop(driver);
+    next.lock().expect("the lock was released");
+}
+
+#[test]
+fn ring_that_cannot_hold_the_lock_gets_no_log() {
+    lockstep_local::skip_unless!(crate::has_io_uring());
+    let directory = directory();
+    let storage = DataDirectory::open(directory.path()).expect("opens");
+    let config = RingConfig { registered_files: 0, ..RingConfig::default() };
+    let driver = Backend::Uring.open(config).expect("a ring");
+    assert!(LogDisk::new(&*driver, &storage, Token(500)).is_err());
+}
+
+/// Delivers the next completion with `errno` as its result, if given. Returns the operation's result, if that
+/// ends it.
+fn complete_with(
+    driver: &dyn Driver,
+    disk: &mut LogDisk,
+    errno: Option<i32>,
+) -> Option<Result<(), DiskError>> {
+    run_until(driver, |driver, mut completion| {
+        if let Some(error) = errno.map(std::io::Error::from_raw_os_error) {
+            match &mut completion {
+                Completion::Opened { result, .. } => *result = Err(error),
+                Completion::Written { result, .. } | Completion::Read { result, .. } => *result = Err(error),
+                Completion::Synced { result, .. } => *result = Err(error),
+                other => panic!("{other:?}"),
+            }
+        }
+        let mut outcome = None;
+        disk.on_completion(driver, completion, |done| outcome = Some(done.result.map(drop)));
+        Some(outcome)
+    })
+}
+
+fn operation_that_never_ran_is_retried_later(backend: Backend) {
+    let directory = directory();
+    let storage = DataDirectory::open(directory.path()).expect("opens");
+    let driver = small_driver(backend);
+    let mut disk = LogDisk::new(&*driver, &storage, Token(500)).expect("a driver");
+    let both = &[libc::ECANCELED, libc::EAGAIN][..];
+    let sync = Action::Sync { file: STAGING };
+    for (action, errnos) in [
+        (Action::Create { file: STAGING }, both),
+        (Action::WriteZeros { file: STAGING, offset: 0, len: 4096 }, both),
+        (Action::Write { file: STAGING, offset: 0, len: 4096 }, both),
+        (Action::Read { file: STAGING, offset: 0, len: 4096 }, both),
+        (sync, &[libc::ECANCELED]),
+    ] {
+        disk.start(&*driver, DiskOp { id: OpId(1), lane: Lane::Background, action }, |_| {});
+        for errno in errnos {
+            assert_eq!(complete_with(&*driver, &mut disk, Some(*errno)), None, "{action:?}");
+            assert_eq!(disk.retry_postponed(&*driver), Some(Shortage::Threads));
+        }
+        assert_eq!(complete_with(&*driver, &mut disk, None), Some(Ok(())), "{action:?}");
+    }
+    for errno in [libc::EAGAIN, libc::ENOMEM, libc::EIO] {
+        disk.start(&*driver, DiskOp { id: OpId(2), lane: Lane::Background, action: sync }, |_| {});
+        assert_eq!(complete_with(&*driver, &mut disk, Some(errno)), Some(Err(DiskError::Io(errno))));
+    }
+}
+
 /// Executes one operation and returns the bytes read.
 fn execute(
     driver: &dyn Driver,
@@ -122,7 +196,8 @@ fn execute(
 fn segment_is_prepared_written_read_and_removed_through_the_driver(backend: Backend) {
     let driver = small_driver(backend);
     let directory = directory();
-    let mut disk = LogDisk::new(&*driver, directory.path(), Token(500)).expect("a driver");
+    let storage = DataDirectory::open(directory.path()).expect("opens");
+    let mut disk = LogDisk::new(&*driver, &storage, Token(500)).expect("a driver");
     let empty = Ok(Vec::new());
     let chunk = 256 * 1024;
     let background = [
@@ -156,7 +231,8 @@ fn segment_is_prepared_written_read_and_removed_through_the_driver(backend: Back
     assert_eq!(execute(&*driver, &mut disk, Lane::Commit, absent, 9), Err(DiskError::NotFound));
     // A new driver opens existing files on demand.
     std::fs::write(directory.path().join(SEGMENT.to_string()), vec![5; 8192]).expect("writes");
-    let mut later = LogDisk::new(&*driver, directory.path(), Token(600)).expect("a driver");
+    let driver = small_driver(backend);
+    let mut later = LogDisk::new(&*driver, &storage, Token(600)).expect("a driver");
     let read = Action::Read { file: SEGMENT, offset: 4096, len: 4096 };
     assert_eq!(execute(&*driver, &mut later, Lane::Read, read, 0), Ok(vec![5; 4096]));
 }
@@ -164,7 +240,8 @@ fn segment_is_prepared_written_read_and_removed_through_the_driver(backend: Back
 fn snapshot_is_appended_and_replaces_existing_file(backend: Backend) {
     let driver = small_driver(backend);
     let directory = directory();
-    let mut disk = LogDisk::new(&*driver, directory.path(), Token(500)).expect("a driver");
+    let storage = DataDirectory::open(directory.path()).expect("opens");
+    let mut disk = LogDisk::new(&*driver, &storage, Token(500)).expect("a driver");
     let staging = FileName::SnapshotStaging { cell: CellId(3) };
     let snapshot = FileName::Snapshot { cell: CellId(3), index: LogIndex(9) };
     let stride = 128 * 1024;

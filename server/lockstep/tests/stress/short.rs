@@ -2,6 +2,7 @@
 
 mod flood;
 mod groups;
+mod kernel;
 mod restore;
 mod rollback;
 mod space;

@@ -39,10 +39,14 @@ pub(super) struct Volume {
 
 impl Volume {
     pub(super) fn mount(path: PathBuf) -> Option<Volume> {
+        Volume::mount_with(path, "defaults")
+    }
+
+    pub(super) fn mount_with(path: PathBuf, options: &str) -> Option<Volume> {
         std::fs::create_dir(&path).unwrap();
         File::create(path.with_extension("img")).unwrap().set_len(128 << 20).unwrap();
-        let mount = r#"mkfs.ext4 -q -b 4096 "$0.img" && mount -o loop "$0.img" "$0""#;
-        Some(Volume { _mount: Undo::after(mount, r#"umount -l "$0""#, &path)?, path })
+        let mount = format!(r#"mkfs.ext4 -q -b 4096 "$0.img" && mount -o loop,{options} "$0.img" "$0""#);
+        Some(Volume { _mount: Undo::after(&mount, r#"umount -l "$0""#, &path)?, path })
     }
 
     /// Works relative to the volume's root, so an unmount cannot redirect it to the parent file system.

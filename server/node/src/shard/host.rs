@@ -37,7 +37,8 @@ const DISK: Token = Token(FIRST_RESERVED_TOKEN + 8);
 /// How often an unanswered connect is compared with the current addresses of its name.
 const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How often the disk operations that lack a descriptor or a thread are retried.
+const DISK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A socket operation, stored in the low bits of its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +75,7 @@ pub(super) struct SystemHost<'d> {
     acceptors: Vec<Acceptor>,
     pub(super) tls_layer: TlsLayer,
     disk: LogDisk,
-    opens_retried_at: Instant,
+    disk_retried_at: Instant,
     resolver: Resolver,
     connects: BTreeMap<ConnectionId, Connect>,
     locations: Locations,
@@ -97,7 +98,7 @@ impl<'d> SystemHost<'d> {
         let acceptors: io::Result<_> =
             listeners.map(|(port, fd)| Acceptor::new(port, fd, Arc::clone(&plan.ingress))).collect();
         let mut disk =
-            LogDisk::new(driver, &plan.data, DISK).map_err(kernel("cannot open the data directory"))?;
+            LogDisk::new(driver, &plan.directory, DISK).map_err(kernel("cannot open the data directory"))?;
         disk.open_segments(driver, ShardId(plan.shard)).map_err(kernel("cannot open the WAL"))?;
         Ok(SystemHost {
             shard: plan.shard,
@@ -108,7 +109,7 @@ impl<'d> SystemHost<'d> {
             acceptors: acceptors.map_err(kernel("cannot start the acceptor threads"))?,
             tls_layer: TlsLayer::new(plan.shard, plan.ingress.tls.clone()),
             disk,
-            opens_retried_at: Instant::now(),
+            disk_retried_at: Instant::now(),
             resolver: plan.resolver.clone(),
             connects: BTreeMap::new(),
             locations: plan.locations.clone(),
@@ -173,11 +174,13 @@ impl<'d> SystemHost<'d> {
         Ok(())
     }
 
-    /// Continues the disk operations that have found no free descriptor.
-    pub(super) fn retry_opens(&mut self, now: Instant) {
-        if now >= self.opens_retried_at + OPEN_RETRY_INTERVAL && self.disk.retry_opens(self.driver) {
-            self.opens_retried_at = now;
-            self.reporter.out_of_descriptors();
+    /// Continues the disk operations that have found no free descriptor or thread.
+    pub(super) fn retry_disk(&mut self, now: Instant) {
+        if now >= self.disk_retried_at + DISK_RETRY_INTERVAL
+            && let Some(shortage) = self.disk.retry_postponed(self.driver)
+        {
+            self.disk_retried_at = now;
+            self.reporter.disk_postponed(shortage);
         }
     }
 

@@ -33,13 +33,14 @@ struct Chunk {
 
 /// Reads the shard's WAL and its cells' snapshots.
 pub(super) fn recover(plan: &ShardPlan) -> Result<(Log, BTreeMap<CellId, Restore>), ShardError> {
-    let mut directory = open(&plan.data)?;
+    let data = plan.directory.path();
+    let mut directory = open(data)?;
     let mut recovery = Recovery::new(&plan.cells, &mut directory)
-        .map_err(|error| ShardError::Failed(format!("{}: {error}", plan.data.display())))?;
+        .map_err(|error| ShardError::Failed(format!("{}: {error}", data.display())))?;
     let guesses = recovery.candidates().to_vec();
-    let mut snapshot_directory = open(&plan.data)?;
+    let mut snapshot_directory = open(data)?;
     let shard = ShardId(plan.shard);
-    let to_shard_error = |error| to_shard_error(&plan.data, &error);
+    let to_shard_error = |error| to_shard_error(data, &error);
     let (mut log, loaded) = scope(|scope| {
         let name = format!("shard-{}-load", plan.shard);
         let loading = Builder::new()
