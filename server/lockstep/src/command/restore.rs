@@ -10,6 +10,8 @@ mod local;
 mod location;
 mod members;
 mod plan;
+mod prompt;
+mod report;
 mod source;
 mod state;
 mod survivors;
@@ -32,12 +34,13 @@ use lockstep_node::restore::check_levels;
 use lockstep_wire::{CellSet, Epoch, NodeId};
 use tokio::runtime::Runtime;
 
-use self::epoch::{EpochArgs, check_epoch, choose_epoch};
+use self::epoch::{EpochArgs, check_epoch};
 use self::grace::{Grace, parse_grace};
 use self::local::LocalDirectory;
 use self::members::Members;
-use self::plan::{Outcome, Plan};
-use self::source::{EpochRecord, Sources};
+use self::plan::Plan;
+use self::report::Outcome;
+use self::source::Sources;
 use self::survivors::Survivors;
 use crate::backup::schedule::BackupConfig;
 use crate::command::failure::Failure;
@@ -194,7 +197,7 @@ impl<'a> Restore<'a> {
             && survivors.are_all_in(epoch)
             && (!args.epoch_args.is_given() || args.epoch_args.epoch() == Some(epoch))
         {
-            print(&plan::describe_finished(epoch, args.json));
+            print(&report::describe_finished(epoch, args.json));
             return Ok(());
         }
         let own = &members.states[usize::from(self.settings.node.node.0) - 1];
@@ -210,12 +213,8 @@ impl<'a> Restore<'a> {
         if !args.only_plans() {
             members.check_ready()?;
         }
-        check_empty_cells(args, args.grace, self.sources.missing_cells())?;
-        let epochs = self.add_claims(survivors.add_epochs(self.sources.epochs.clone()), &members);
-        let epoch = choose_epoch(&args.epoch_args, &epochs, &members.states)?;
-        let unreachable = survivors.unreachable().filter(|address| !self.cluster.endpoints.contains(address));
-        let plan = Plan { survey, members, epoch, epochs, unreachable: unreachable.cloned().collect() };
-        let grace = plan.decide(&mut self)?;
+        let plan = Plan::new(&mut self, survey, members, &survivors)?;
+        let grace = prompt::confirm(&self, &plan)?;
         if !args.has_choices() {
             // An old node may have come back while the operator read the plan.
             check_survivors(args, &self.find_survivors()?)?;
@@ -228,17 +227,8 @@ impl<'a> Restore<'a> {
         if self.args.drill {
             return Ok(Survivors::default());
         }
-        let saved = self.sources.backups.iter().flat_map(|source| source.file.nodes());
-        let addresses = saved.chain(&self.cluster.endpoints).cloned().collect();
+        let addresses = self.sources.nodes().chain(&self.cluster.endpoints).cloned().collect();
         self.runtime.block_on(Survivors::find(addresses, &self.cluster))
-    }
-
-    /// Adds the restores that have left traces on the members.
-    fn add_claims(&self, mut epochs: EpochRecord, members: &Members) -> EpochRecord {
-        if let Some(epoch) = unfinished_epoch(&members.states).max(self.local.moved_for) {
-            epochs.add_claimed(epoch, "in a member's data directory".to_owned());
-        }
-        epochs
     }
 
     fn execute(&mut self, plan: &Plan, grace: Grace) -> Result<(), Failure> {
@@ -334,24 +324,6 @@ fn check_user(data: &Path) -> Result<(), Failure> {
             data.display()
         )),
         None => Ok(()),
-    }
-}
-
-/// Requires the operator to name the cells that start empty, because a forgotten backup would go unnoticed.
-fn check_empty_cells(args: &RestoreArgs, grace: Option<Grace>, missing: CellSet) -> Result<(), Failure> {
-    match args.empty_cells.unwrap_or_default() {
-        _ if grace == Some(Grace::Observed) && !missing.is_empty() => fail(format!(
-            "nothing was changed: --grace observed needs a backup of every cell, \
-             and none contains cells {missing}. Add one that does, or use --grace safe"
-        )),
-        named if named == missing => Ok(()),
-        _ if missing.is_empty() => {
-            fail("nothing was changed: the backups contain every cell; remove --empty-cells".to_owned())
-        }
-        _ => fail(format!(
-            "nothing was changed: no backup contains cells {missing}. Add a backup that does, \
-             even an old one, or pass --empty-cells {missing}"
-        )),
     }
 }
 

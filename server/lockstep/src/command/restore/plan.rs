@@ -1,25 +1,19 @@
-//! What `lockstep restore` tells the operator before and after it acts, and what it asks.
+//! Decides what a restore will do. [`super::report`] prints the result, and [`super::prompt`] asks about it.
 
-use std::io::Write;
+use std::path::PathBuf;
 
-use lockstep_cli::{print, print_stderr};
-use lockstep_core::table::Durations;
-use lockstep_inspect::text::{format_cells, pluralize};
+use lockstep_core::provision::restore::unfinished_epoch;
 use lockstep_node::old_data;
-use lockstep_wire::{CellId, Epoch, SnapshotId};
-use serde_json::{Value, json};
+use lockstep_wire::{CellId, CellSet, Epoch};
 
-use super::epoch::{describe_epoch, epoch_option};
-use super::grace::{Grace, describe_age, describe_periods, parse_grace, periods_json, warn_if_too_short};
+use super::epoch::choose_epoch;
+use super::grace::Grace;
 use super::members::Members;
 use super::source::{EpochRecord, Sources};
-use super::state::{RestoredCells, SavedCell, Survey};
-use super::{Restore, check_empty_cells};
+use super::state::Survey;
+use super::survivors::Survivors;
+use super::{Restore, RestoreArgs, fail};
 use crate::command::failure::Failure;
-
-const APPLY_POLICY: &str = "If you use a policy, apply the current one with `lockstep policy apply FILE`";
-const CHECK: &str =
-    "`lockstep status` shows the wait that is left, and `lockstep health` passes when it is over";
 
 /// Everything about a restore except its grace period.
 pub(super) struct Plan {
@@ -27,199 +21,87 @@ pub(super) struct Plan {
     pub(super) members: Members,
     pub(super) epoch: Epoch,
     pub(super) epochs: EpochRecord,
+    pub(super) sources: Vec<PlannedSource>,
+    /// The cells that are in no source.
+    pub(super) empty_cells: CellSet,
+    /// Directories on this host that are no source, but may have a survivor's data.
+    pub(super) unused_directories: Vec<PathBuf>,
+    /// An address of a drill that the real cluster has used.
+    pub(super) reused_address: Option<String>,
     /// The addresses of old nodes that did not answer, and that the restored cluster does not use.
     pub(super) unreachable: Vec<String>,
 }
 
+/// What a restore takes from one backup or directory.
+pub(super) struct PlannedSource {
+    pub(super) path: PathBuf,
+    /// The cells that are restored from it.
+    pub(super) cells: Vec<CellId>,
+    /// The Unix time of its newest state in milliseconds.
+    pub(super) time_ms: u64,
+}
+
 impl Plan {
-    /// Shows the plan, and returns the grace period once the operator has made every choice.
-    pub(super) fn decide(&self, restore: &mut Restore<'_>) -> Result<Grace, Failure> {
-        let args = restore.args;
-        print_stderr(&self.describe(restore));
-        let mut grace = args.grace;
-        while grace.is_none() && !args.only_plans() {
-            let answer = ask("Grace period (safe, observed, or a duration such as 10m):")?;
-            grace = parse_grace(&answer).inspect_err(|reason| print_stderr(reason)).ok();
+    /// Fails if the arguments do not fit the sources, or name an epoch that may have been used.
+    pub(super) fn new(
+        restore: &mut Restore<'_>,
+        survey: Survey,
+        members: Members,
+        survivors: &Survivors,
+    ) -> Result<Plan, Failure> {
+        let Restore { args, settings, cluster, local, sources, .. } = restore;
+        let empty_cells = sources.missing_cells();
+        check_empty_cells(args, args.grace, empty_cells)?;
+        let mut epochs = survivors.add_epochs(sources.epochs.clone());
+        if let Some(epoch) = unfinished_epoch(&members.states).max(local.moved_for) {
+            epochs.add_claimed(epoch, "in a member's data directory".to_owned());
         }
-        check_empty_cells(args, grace, restore.sources.missing_cells())?;
-        if let Some(Grace::Millis(ms)) = grace.filter(|_| !args.drill) {
-            warn_if_too_short(ms, &self.survey.leases, &self.survey.delays);
-        }
-        let Some(grace) = grace.filter(|_| !args.only_plans()) else {
-            if args.json {
-                print(&self.json(restore).to_string());
-            }
-            return Err(Failure::usage(format!(
-                "nothing was changed: restore needs an epoch and a grace period. To carry out this plan, run \
-                 the command on a terminal, or with {} and your choice of --grace",
-                epoch_option(self.epoch.0)
-            )));
-        };
-        let question = format!(
-            "{} with epoch {}, and grant no locks for {}? Type yes:",
-            if args.drill { "Create a drill" } else { "End every session and lease, restore" },
-            self.epoch,
-            describe_periods(&self.survey.choices.get(grace))
-        );
-        if args.has_choices() || ask(&question)? == "yes" { Ok(grace) } else { Err(cancelled()) }
-    }
-
-    fn describe(&self, restore: &mut Restore<'_>) -> String {
-        let mut text = format!(
-            "plan for restoring cluster {}\n\nSources:\n{}Members:\n  {}\n",
-            restore.cluster.id,
-            self.describe_sources(&mut restore.sources),
-            self.members.descriptions.join("\n  ")
-        );
-        if let Some(path) = restore.local.destination(self.epoch) {
-            text += &format!("  This host's old data moves to {}.\n", path.display());
-        }
-        for path in old_data::moved_by_hand(&restore.settings.node.data) {
-            text += &format!(
-                "Not used: {}. If it has a survivor's data, save it with `lockstep snapshot save --data`, \
-                 and add that file.\n",
-                path.display()
-            );
-        }
-        let mut saved = restore.sources.backups.iter().flat_map(|source| source.file.nodes());
-        if restore.args.drill
-            && let Some(address) = saved.find(|it| restore.cluster.endpoints.contains(it))
-        {
-            text += &format!(
-                "Warning: the real cluster has used {address}, so its clients may accept this drill's locks. \
-                 To recover from a real loss, omit --drill.\n"
-            );
-        }
-        if !self.unreachable.is_empty() {
-            text += &format!(
-                "Old nodes: no answer from {}; before you go on, make sure that they never run with their old \
-                 data.\n",
-                self.unreachable.join(", ")
-            );
-        }
-        text += &describe_epoch(self.epoch, &self.epochs, &self.members.states);
-        text += if restore.args.drill {
-            "Clients: a drill grants the same locks with higher fences. Use addresses that no real client \
-             lists, or other certificates. Any grace period is then enough, even 0s.\n"
-        } else {
-            "Clients: the policy of the sources returns. If you have revoked access since they were saved, \
-             keep clients out until you have applied the current policy.\n"
-        };
-        text + "\n" + &self.survey.describe()
-    }
-
-    fn describe_sources(&self, sources: &mut Sources) -> String {
-        let mut text = String::new();
-        for (path, time_ms) in &self.survey.times_ms {
-            let mut cells = Vec::from_iter((0..sources.header().cells()).map(CellId));
-            cells.retain(|cell| sources.newest(*cell).is_some_and(|(source, _)| source.path == *path));
-            let role =
-                if cells.is_empty() { "the grace period and the policy" } else { &format_cells(&cells) };
-            text += &format!("  {}: used for {role}, {}\n", path.display(), describe_age(*time_ms));
-        }
-        if !sources.missing_cells().is_empty() {
-            text += &format!("  Cells {} are in no source, and start empty.\n", sources.missing_cells());
-        }
-        text
-    }
-
-    fn json(&self, restore: &Restore<'_>) -> Value {
-        json!({
-            "cluster": restore.cluster.id.to_string(),
-            "members": restore.cluster.endpoints,
-            "backups": Vec::from_iter(restore.sources.backups.iter().map(|it| it.path.to_string_lossy())),
-            "epoch": self.epoch.0,
-            "backup": self.survey.json(),
-            "unreachable_nodes": self.unreachable,
+        let epoch = choose_epoch(&args.epoch_args, &epochs, &members.states)?;
+        let is_member = |address: &&String| cluster.endpoints.contains(address);
+        let reused_address = sources.nodes().find(is_member).filter(|_| args.drill).cloned();
+        Ok(Plan {
+            sources: plan_sources(&survey, sources),
+            survey,
+            members,
+            epoch,
+            epochs,
+            empty_cells,
+            unused_directories: old_data::moved_by_hand(&settings.node.data),
+            reused_address,
+            unreachable: survivors.unreachable().filter(|address| !is_member(address)).cloned().collect(),
         })
     }
-}
 
-fn ask(question: &str) -> Result<String, Failure> {
-    let mut answer = String::new();
-    match write!(std::io::stderr(), "{question} ").and_then(|()| std::io::stdin().read_line(&mut answer)) {
-        Ok(1..) => Ok(answer.trim().to_owned()),
-        Ok(0) | Err(_) => Err(cancelled()),
+    /// Checks a grace period that the operator has chosen since the plan was made.
+    pub(super) fn check_grace(&self, args: &RestoreArgs, grace: Grace) -> Result<(), Failure> {
+        check_empty_cells(args, Some(grace), self.empty_cells)
     }
 }
 
-fn cancelled() -> Failure {
-    Failure::usage("nothing was changed: the restore was not confirmed")
-}
-
-/// Reports a restore whose cluster has started, so that its initial state can no longer be compared.
-pub(super) fn describe_finished(epoch: Epoch, is_json: bool) -> String {
-    if is_json {
-        return json!({ "epoch": epoch.0, "already_restored": true, "started": true }).to_string();
+fn plan_sources(survey: &Survey, sources: &mut Sources) -> Vec<PlannedSource> {
+    let mut planned = Vec::new();
+    for (path, time_ms) in &survey.times_ms {
+        let mut cells = Vec::from_iter((0..sources.header().cells()).map(CellId));
+        cells.retain(|cell| sources.newest(*cell).is_some_and(|(source, _)| source.path == *path));
+        planned.push(PlannedSource { path: path.clone(), cells, time_ms: *time_ms });
     }
-    format!(
-        "nothing was changed: a restore with epoch {epoch} has finished, and all its members are running. It \
-         may have had other sources or another grace period than this command.\n{APPLY_POLICY}.\n{CHECK}.\n\
-         If you need a new restore, follow \"Several survivors\" in docs/ops/restore.md."
-    )
+    planned
 }
 
-/// A restore that every member holds.
-pub(super) struct Outcome {
-    pub(super) cells: RestoredCells,
-    pub(super) periods: Durations,
-    pub(super) has_policy: bool,
-    pub(super) was_already_restored: bool,
-    /// Whether every cell was seen with a leader.
-    pub(super) has_started: bool,
-}
-
-impl Outcome {
-    pub(super) fn describe(&self, restore: &Restore<'_>, plan: &Plan) -> String {
-        let Restore { cluster, local, settings, .. } = restore;
-        let saved = self.cells.values().flat_map(|(_, saved)| saved);
-        let mut text = format!(
-            "{} {} {} with epoch {}; discarded {} and {}\n\
-             Counting from {}, locks are granted again after {}.\nNext:\n",
-            if cluster.id.is_drill() { "drill cluster" } else { "cluster" },
-            cluster.id,
-            if self.was_already_restored { "was already restored" } else { "restored" },
-            plan.epoch,
-            pluralize(saved.clone().map(|cell| cell.sessions as u64).sum::<u64>(), "session"),
-            pluralize(saved.map(|cell| cell.holds as u64).sum::<u64>(), "hold"),
-            if self.has_started { "now" } else { "the start of the cluster" },
-            describe_periods(&self.periods),
-        );
-        if local.member.is_some() {
-            text += "  * Start the node on this host. The cluster starts when all members are running.\n";
+/// Requires the operator to name the cells that start empty, because a forgotten backup would go unnoticed.
+fn check_empty_cells(args: &RestoreArgs, grace: Option<Grace>, missing: CellSet) -> Result<(), Failure> {
+    match args.empty_cells.unwrap_or_default() {
+        _ if grace == Some(Grace::Observed) && !missing.is_empty() => fail(format!(
+            "nothing was changed: --grace observed needs a backup of every cell, \
+             and none contains cells {missing}. Add one that does, or use --grace safe"
+        )),
+        named if named == missing => Ok(()),
+        _ if missing.is_empty() => {
+            fail("nothing was changed: the backups contain every cell; remove --empty-cells".to_owned())
         }
-        let policy = if self.has_policy { "the sources' policy, which may be outdated" } else { "no policy" };
-        text += &format!("  * {APPLY_POLICY}. The cluster has {policy}.\n  * {CHECK}.\n");
-        if settings.local.cells != cluster.cells {
-            text +=
-                &format!("  * Set `cluster.cells = {}` before you add or replace a node.\n", cluster.cells);
-        }
-        if let Some(epoch) = local.moved_for {
-            let path = old_data::path(&settings.node.data, epoch);
-            text +=
-                &format!("  * Once the restored cluster has saved a backup, delete {}.\n", path.display());
-        }
-        text
-    }
-
-    pub(super) fn json(&self, restore: &Restore<'_>, plan: &Plan) -> Value {
-        let cell = |(cell, (id, before)): (&CellId, &(SnapshotId, Option<SavedCell>))| {
-            json!({
-                "cell": cell.0,
-                "backup": before.is_some(),
-                "index": id.index.to_string(),
-                "previous_epoch": before.as_ref().map(|before| before.epoch.0),
-                "first_token": plan.epoch.with_index(id.index.next()).to_string(),
-                "discarded_sessions": before.as_ref().map_or(0, |before| before.sessions),
-                "discarded_holds": before.as_ref().map_or(0, |before| before.holds),
-            })
-        };
-        let mut json = plan.json(restore);
-        json["has_policy"] = json!(self.has_policy);
-        json["grace"] = periods_json(&self.periods);
-        json["already_restored"] = json!(self.was_already_restored);
-        json["started"] = json!(self.has_started);
-        json["cells"] = self.cells.iter().map(cell).collect();
-        json
+        _ => fail(format!(
+            "nothing was changed: no backup contains cells {missing}. Add a backup that does, \
+             even an old one, or pass --empty-cells {missing}"
+        )),
     }
 }

@@ -203,6 +203,11 @@ impl Sources {
         self.backups[0].file.header()
     }
 
+    /// Returns the client addresses of the nodes that the backups list.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &String> {
+        self.backups.iter().flat_map(|source| source.file.nodes())
+    }
+
     /// Returns the cells that are in none of the backups.
     pub(super) fn missing_cells(&self) -> CellSet {
         let saved = self.backups.iter().flat_map(|source| source.file.snapshots()).map(|(cell, _)| cell);
