@@ -186,8 +186,14 @@ impl Table {
     /// Adopts the policy of `other` if it is newer. This is only for building the tables of a restore.
     pub fn inherit_policy(&mut self, other: &Table) {
         if other.policy.id > self.policy.id {
-            self.update_policy(|state| *state = PolicyState { staged: Vec::new(), ..other.policy.clone() });
+            self.replace_policy(other);
         }
+    }
+
+    /// Adopts the policy of `other`, or its lack of one, because the versions of different epochs are not
+    /// comparable. This is only for building the tables of a restore.
+    pub fn replace_policy(&mut self, other: &Table) {
+        self.update_policy(|state| *state = PolicyState { staged: Vec::new(), ..other.policy.clone() });
     }
 
     /// Whether a part that was just applied is staged or in effect.

@@ -2,22 +2,48 @@
 
 use std::collections::BTreeMap;
 
-use lockstep_wire::{CellId, CellSet, Epoch, LogIndex, SnapshotId, Term};
+use lockstep_wire::{CellId, CellSet, Epoch, Lineage, LogIndex, SnapshotId, Term};
 
 use super::format::BackupHeader;
+
+/// Orders the epochs of saved states.
+///
+/// The state of a restore that never started ranks last. Its epoch is high, but it knows only what its own
+/// sources knew, and has none of their holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EpochRank {
+    pub(crate) has_started: bool,
+    pub(crate) epoch: Epoch,
+}
+
+impl EpochRank {
+    pub(crate) fn of_cell(header: &BackupHeader, cell: CellId) -> EpochRank {
+        EpochRank::of(&header.lineages[usize::from(cell.0)])
+    }
+
+    /// Returns the highest rank of a backup's cells.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn of_backup(header: &BackupHeader) -> EpochRank {
+        header.lineages.iter().map(EpochRank::of).max().unwrap_or_default()
+    }
+
+    fn of(lineage: &Lineage) -> EpochRank {
+        EpochRank { has_started: lineage.is_bootstrapped(), epoch: lineage.epoch }
+    }
+}
 
 /// A snapshot's place in its cell's history. Within an epoch, as in a Raft election, the highest term and
 /// index include every entry that the others have committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
-    epoch: Epoch,
+    rank: EpochRank,
     term: Term,
     index: LogIndex,
 }
 
 impl Position {
     pub(crate) fn new(header: &BackupHeader, cell: CellId, id: SnapshotId) -> Position {
-        Position { epoch: header.lineages[usize::from(cell.0)].epoch, term: id.term, index: id.index }
+        Position { rank: EpochRank::of_cell(header, cell), term: id.term, index: id.index }
     }
 }
 

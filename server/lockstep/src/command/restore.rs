@@ -68,7 +68,7 @@ const SURVIVOR_STEPS: &str = "Run this command on a member that still has its da
 /// unless TLS options are given.
 ///
 /// All sessions, leases and locks are discarded. With several sources, the newest snapshot of each cell is
-/// used.
+/// used, and the grace period covers all of them.
 ///
 /// Exit codes: 0 restored, or already restored; 2 invalid arguments or missing choices; 65 corrupt backup; 69 a
 /// member did not answer; 70 refused; 77 not an admin, or the store denied access; 78 invalid configuration.

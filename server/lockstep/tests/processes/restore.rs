@@ -125,7 +125,9 @@ fn abandoned_restore_starts_over_from_the_survivors_data() {
     }
     fleet.start_nodes(&[1, 2, 3]);
     cli.fails(&restore_line(&fleet, 1, CHOICES), 70, "use --epoch 2");
-    cli.expect(&restore_line(&fleet, 1, "--epoch 2 --grace 0s"), 0, "Not used: ");
+    let restored =
+        cli.expect(&restore_line(&fleet, 1, "--epoch 2 --grace 0s"), 0, "before-epoch-1: used for");
+    assert!(!restored.contains("Not used: "), "{restored:?}");
     fleet.cli(1).eventually("policy show", 0, "5m");
 }
 

@@ -41,7 +41,7 @@ pub(crate) fn tls_flags(client: &str) -> String {
     format!("--tls-ca certs/ca.crt --tls-cert certs/{client}.crt --tls-key certs/{client}.key")
 }
 
-fn set_max_lease(cli: &Cli, duration: &str) {
+pub(crate) fn set_max_lease(cli: &Cli, duration: &str) {
     cli.write(
         "policy.toml",
         &format!("[principals.'cert:shop']\n[namespaces.'*']\nmax_lease = '{duration}'"),

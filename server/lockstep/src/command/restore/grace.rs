@@ -17,6 +17,8 @@ use lockstep_wire::policy::namespace_of;
 use lockstep_wire::{RequestId, SessionId};
 use serde_json::{Value, json};
 
+use crate::backup::contents::EpochRank;
+
 /// Text output lists this many namespaces, leases or delays. JSON has all.
 const ROWS_MAX: usize = 20;
 /// Keeps one namespace's leases or delays from hiding the others.
@@ -120,13 +122,13 @@ impl Choices {
     }
 }
 
-/// The safe grace periods of each backup, by the version of the policy that they derive from.
+/// The safe grace periods of each backup, by the epoch and version of the policy that they derive from.
 #[derive(Default)]
-pub(super) struct PolicyVersions(BTreeMap<u64, BTreeMap<PathBuf, Durations>>);
+pub(super) struct PolicyVersions(BTreeMap<(EpochRank, u64), BTreeMap<PathBuf, Durations>>);
 
 impl PolicyVersions {
-    pub(super) fn add(&mut self, backup: &Path, table: &Table) {
-        let backups = self.0.entry(table.policy_id().version).or_default();
+    pub(super) fn add(&mut self, backup: &Path, rank: EpochRank, table: &Table) {
+        let backups = self.0.entry((rank, table.policy_id().version)).or_default();
         let periods = backups.entry(backup.to_owned()).or_default();
         *periods = periods.max(&table.safe_grace());
     }
@@ -152,8 +154,8 @@ impl PolicyVersions {
         }
         format!(
             "The wait of --grace safe is lengthened by an older policy, or the lack of one, in {}.\n  \
-             The latest policy alone would need {}. After a rollback, though, the older state can have holders \
-             of its own.\n  \
+             The latest policy alone would need {}. After a rollback or an earlier restore, though, the older \
+             state can have holders of its own.\n  \
              See \"An older backup lengthens the wait\" in docs/ops/restore.md.\n",
             backups.join(" and "),
             describe_periods(&self.latest())

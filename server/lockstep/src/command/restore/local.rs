@@ -64,13 +64,21 @@ impl LocalDirectory {
             return Ok(());
         }
         let node = read(data, HOW_TO_EMPTY)?;
-        if node.header.lineages.iter().all(|it| it.epoch > Epoch(0) && !it.is_bootstrapped()) {
+        if is_unstarted_restore(&node) {
             self.member = Some(Member::Restored(StateId::of(node.header.cluster, &node.states)));
         } else {
             self.old_cluster = Some(node.header.cluster);
             self.source = into_source(data, node)?;
         }
         Ok(())
+    }
+
+    /// Returns the subdirectories that an operator has filled, unless they hold a restore that never started.
+    /// One that cannot be read may still have a survivor's data.
+    pub(super) fn unused_directories(&self) -> Vec<PathBuf> {
+        let mut paths = old_data::moved_by_hand(&self.data);
+        paths.retain(|path| !replay(path).is_ok_and(|node| is_unstarted_restore(&node)));
+        paths
     }
 
     /// Returns where a restore with `epoch` would move the old data, if there is any.
@@ -115,11 +123,17 @@ impl LocalDirectory {
     }
 }
 
-fn read(path: &Path, how_to_omit: &str) -> Result<StoppedNode, Failure> {
+fn is_unstarted_restore(node: &StoppedNode) -> bool {
+    node.header.lineages.iter().all(|it| it.epoch > Epoch(0) && !it.is_bootstrapped())
+}
+
+fn replay(path: &Path) -> Result<StoppedNode, Failure> {
     print_stderr(&format!("reading {}", path.display()));
-    let node =
-        wal::open(path).and_then(|mut opened| StoppedNode::read(path, &mut opened, ReadOptions::default()));
-    node.map_err(|failure| Failure {
+    StoppedNode::read(path, &mut wal::open(path)?, ReadOptions::default())
+}
+
+fn read(path: &Path, how_to_omit: &str) -> Result<StoppedNode, Failure> {
+    replay(path).map_err(|failure| Failure {
         message: format!("{}\nTo restore without {}, {how_to_omit}", failure.message, path.display()),
         ..failure
     })

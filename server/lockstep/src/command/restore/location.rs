@@ -6,6 +6,7 @@ use lockstep_cli::print_stderr;
 use lockstep_wire::CellSet;
 use lockstep_wire::limit::LEASE_MS_MAX;
 
+use crate::backup::contents::EpochRank;
 use crate::backup::listing::{Backup, identify, unrecognized};
 use crate::backup::open_store;
 use crate::backup::url::ObjectUrl;
@@ -20,8 +21,8 @@ const SIBLING_AGE_MS_MAX: u64 = LEASE_MS_MAX as u64;
 /// The backups that a path stands for.
 pub(super) struct Resolved {
     pub(super) chosen: Vec<ObjectUrl>,
-    /// The other recent files of their epoch that were saved by hand. After a rollback, one may have another
-    /// history.
+    /// The other recent files that were saved by hand, unless their epoch is older. After a rollback, one may
+    /// have another history. An abandoned restore may have had sources that are now lost.
     pub(super) siblings: Vec<ObjectUrl>,
 }
 
@@ -56,7 +57,7 @@ pub(super) async fn resolve(url: ObjectUrl) -> Result<Resolved, Failure> {
     }
     let is_recent = |other: &Backup| {
         chosen.iter().any(|it| {
-            it.header.epoch() == other.header.epoch() && it.time_ms < other.time_ms + SIBLING_AGE_MS_MAX
+            it.header.epoch() <= other.header.epoch() && it.time_ms < other.time_ms + SIBLING_AGE_MS_MAX
         })
     };
     let chosen: Vec<ObjectUrl> = chosen.iter().map(|backup| backup.url.clone()).collect();
@@ -74,7 +75,7 @@ fn choose<'a>(prefix: &ObjectUrl, backups: &'a [Backup]) -> Result<Vec<&'a Backu
         let clusters = Vec::from_iter(clusters).join(", ");
         return Err(format!("{prefix} has backups of several clusters ({clusters}); {advice}"));
     }
-    let Some(header) = backups.iter().map(|it| &it.header).max_by_key(|header| header.epoch()) else {
+    let Some(header) = backups.iter().map(|it| &it.header).max_by_key(|it| EpochRank::of_backup(it)) else {
         return Err(format!(
             "{prefix}: no such backup, and no backups below this prefix; check the path and the mount. Omit it \
              only if no backup was ever saved there"
@@ -90,8 +91,9 @@ fn choose<'a>(prefix: &ObjectUrl, backups: &'a [Backup]) -> Result<Vec<&'a Backu
             chosen.push(newest);
         }
     }
-    let epoch = header.epoch();
-    if chosen.iter().all(|it| it.header.epoch() < epoch) {
+    let highest = EpochRank::of_backup(header);
+    if chosen.iter().all(|it| EpochRank::of_backup(&it.header) < highest) {
+        let epoch = highest.epoch;
         return Err(format!("{prefix} has no verified backup of its highest epoch, {epoch}; {advice}"));
     }
     for backup in &chosen {

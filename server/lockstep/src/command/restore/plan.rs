@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use lockstep_core::provision::restore::unfinished_epoch;
-use lockstep_node::old_data;
 use lockstep_wire::{CellId, CellSet, Epoch};
 
 use super::epoch::choose_epoch;
@@ -37,6 +36,10 @@ pub(super) struct PlannedSource {
     pub(super) path: PathBuf,
     /// The cells that are restored from it.
     pub(super) cells: Vec<CellId>,
+    /// Whether its epoch is the one whose policy is restored.
+    pub(super) counts_for_policy: bool,
+    /// False for the state of an abandoned restore.
+    pub(super) has_started: bool,
     /// The Unix time of its newest state in milliseconds.
     pub(super) time_ms: u64,
 }
@@ -49,7 +52,7 @@ impl Plan {
         members: Members,
         survivors: &Survivors,
     ) -> Result<Plan, Failure> {
-        let Restore { args, settings, cluster, local, sources, .. } = restore;
+        let Restore { args, cluster, local, sources, .. } = restore;
         let empty_cells = sources.missing_cells();
         check_empty_cells(args, args.grace, empty_cells)?;
         let mut epochs = survivors.add_epochs(sources.epochs.clone());
@@ -66,7 +69,7 @@ impl Plan {
             epoch,
             epochs,
             empty_cells,
-            unused_directories: old_data::moved_by_hand(&settings.node.data),
+            unused_directories: local.unused_directories(),
             reused_address,
             unreachable: survivors.unreachable().filter(|address| !is_member(address)).cloned().collect(),
         })
@@ -80,10 +83,16 @@ impl Plan {
 
 fn plan_sources(survey: &Survey, sources: &mut Sources) -> Vec<PlannedSource> {
     let mut planned = Vec::new();
-    for (path, time_ms) in &survey.times_ms {
+    for (path, surveyed) in &survey.sources {
         let mut cells = Vec::from_iter((0..sources.header().cells()).map(CellId));
         cells.retain(|cell| sources.newest(*cell).is_some_and(|(source, _)| source.path == *path));
-        planned.push(PlannedSource { path: path.clone(), cells, time_ms: *time_ms });
+        planned.push(PlannedSource {
+            path: path.clone(),
+            cells,
+            counts_for_policy: surveyed.rank == survey.policy_rank,
+            has_started: surveyed.rank.has_started,
+            time_ms: surveyed.time_ms,
+        });
     }
     planned
 }

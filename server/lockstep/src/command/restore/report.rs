@@ -59,9 +59,16 @@ pub(super) fn describe_plan(restore: &Restore<'_>, plan: &Plan) -> String {
 
 fn describe_sources(plan: &Plan) -> String {
     let mut text = String::new();
-    for PlannedSource { path, cells, time_ms } in &plan.sources {
-        let role = if cells.is_empty() { "the grace period and the policy" } else { &format_cells(cells) };
-        text += &format!("  {}: used for {role}, {}\n", path.display(), describe_age(*time_ms));
+    for PlannedSource { path, cells, counts_for_policy, has_started, time_ms } in &plan.sources {
+        let role = if !cells.is_empty() {
+            &format_cells(cells)
+        } else if *counts_for_policy {
+            "the grace period and the policy"
+        } else {
+            "the grace period"
+        };
+        let origin = if *has_started { &describe_age(*time_ms) } else { "from a restore that never started" };
+        text += &format!("  {}: used for {role}, {origin}\n", path.display());
     }
     if !plan.empty_cells.is_empty() {
         text += &format!("  Cells {} are in no source, and start empty.\n", plan.empty_cells);

@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use super::fail;
 use super::grace::{Choices, Grace, PolicyVersions, SavedDelays, SavedLeases, periods_json};
 use super::source::{Source, Sources};
+use crate::backup::contents::EpochRank;
 use crate::command::failure::Failure;
 use crate::command::snapshot::{load, open_backup};
 
@@ -54,7 +55,7 @@ pub(super) fn initial_states(
         cells.insert(cell, (id, before));
     }
     // A cell with an older policy, or without a backup, must not become more permissive than the others.
-    states.iter_mut().for_each(|state| state.table.inherit_policy(&survey.common));
+    states.iter_mut().for_each(|state| state.table.replace_policy(&survey.common));
     states.iter_mut().for_each(|state| state.table.inherit_longest_leases(survey.common.longest_leases()));
     states.iter_mut().for_each(|state| survey.routes.write(state.cell, &mut state.table));
     let term = common_term(&states);
@@ -81,32 +82,42 @@ fn common_term(states: &[InitialState]) -> Term {
 /// What the restored cells have in common.
 pub(super) struct Survey {
     routes: RestoredRoutes,
-    /// An empty table with the highest policy version and the longest leases.
+    /// An empty table with the longest leases of all sources, and the latest policy of `policy_rank`.
     common: Table,
+    /// The highest rank of any source. A policy of a lower rank is outdated, even if its version is higher.
+    pub(super) policy_rank: EpochRank,
     pub(super) choices: Choices,
     policies: PolicyVersions,
     pub(super) leases: SavedLeases,
     pub(super) delays: SavedDelays,
     /// The Unix time of the oldest restored state in milliseconds, or 0 if it is unknown.
     saved_ms: u64,
-    /// The Unix time of each source's newest state in milliseconds.
-    pub(super) times_ms: BTreeMap<PathBuf, u64>,
+    pub(super) sources: BTreeMap<PathBuf, SurveyedSource>,
     has_all_cells: bool,
     saved_in_grace_period: BTreeSet<PathBuf>,
 }
 
-/// Reads every backup of each cell's latest epoch. After a rollback, they are from different histories, and
-/// the one with the highest term may lack the longest lease or the latest policy.
+/// The newest state in one source.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SurveyedSource {
+    /// Unix time in milliseconds.
+    pub(super) time_ms: u64,
+    pub(super) rank: EpochRank,
+}
+
+/// Reads every source. After a rollback, or a restore that omitted a survivor, they are from different
+/// histories, and the newest may lack the longest lease.
 pub(super) fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
     let mut survey = Survey {
         routes: RestoredRoutes::default(),
         common: unknown_table(),
+        policy_rank: EpochRank::default(),
         choices: Choices::default(),
         policies: PolicyVersions::default(),
         leases: SavedLeases::default(),
         delays: SavedDelays::default(),
         saved_ms: u64::MAX,
-        times_ms: BTreeMap::new(),
+        sources: BTreeMap::new(),
         saved_in_grace_period: BTreeSet::new(),
         has_all_cells: sources.missing_cells().is_empty(),
     };
@@ -118,17 +129,17 @@ pub(super) fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
         let newest = load_table(source, cell, id)?;
         let path = source.path.clone();
         survey.routes.add(&newest);
-        survey.add_from(&path, &newest);
+        survey.add_from(&path, EpochRank::of_cell(source.file.header(), cell), &newest);
         survey.saved_ms = survey.saved_ms.min(newest.wall_ms());
         for (source, id) in sources.snapshots_of(cell) {
-            if source.path != path && source.file.header().epoch() == newest.epoch() {
+            if source.path != path {
                 let older = load_table(source, cell, id)?;
-                survey.add_from(&source.path, &older);
+                survey.add_from(&source.path, EpochRank::of_cell(source.file.header(), cell), &older);
             }
         }
     }
     for path in &sources.siblings {
-        if read_backup(path, |table| survey.add_from(path, table)).is_err() {
+        if read_backup(path, |rank, table| survey.add_from(path, rank, table)).is_err() {
             print_stderr(&format!("warning: skipped {}: it is damaged or unreadable", path.display()));
         }
     }
@@ -139,7 +150,7 @@ pub(super) fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
              If `lockstep snapshot verify` accepts it, add it to this command",
             path.display()
         ));
-        if read_backup(&path, |table| survey.choices.add(table)).is_err() {
+        if read_backup(&path, |_, table| survey.choices.add(table)).is_err() {
             survey.choices.add(&unknown_table());
         }
     }
@@ -148,18 +159,24 @@ pub(super) fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
 
 impl Survey {
     fn add(&mut self, table: &Table) {
-        self.common.inherit_policy(table);
         self.common.inherit_longest_leases(table.longest_leases());
         self.choices.add(table);
         self.leases.add(table);
         self.delays.add(table);
     }
 
-    fn add_from(&mut self, backup: &Path, table: &Table) {
+    fn add_from(&mut self, backup: &Path, rank: EpochRank, table: &Table) {
         self.add(table);
-        self.policies.add(backup, table);
-        let time_ms = self.times_ms.entry(backup.to_owned()).or_default();
-        *time_ms = table.wall_ms().max(*time_ms);
+        if rank > self.policy_rank {
+            self.policy_rank = rank;
+            self.common.replace_policy(table);
+        } else if rank == self.policy_rank {
+            self.common.inherit_policy(table);
+        }
+        self.policies.add(backup, rank, table);
+        let source = self.sources.entry(backup.to_owned()).or_default();
+        source.time_ms = source.time_ms.max(table.wall_ms());
+        source.rank = source.rank.max(rank);
         if table.in_grace_period() {
             self.saved_in_grace_period.insert(backup.to_owned());
         }
@@ -202,10 +219,10 @@ fn unknown_table() -> Table {
 }
 
 /// Passes each table of a backup that is not being restored to `visit`.
-fn read_backup(path: &Path, mut visit: impl FnMut(&Table)) -> Result<(), Failure> {
+fn read_backup(path: &Path, mut visit: impl FnMut(EpochRank, &Table)) -> Result<(), Failure> {
     let mut source = Source { file: open_backup(path)?, path: path.to_owned() };
     for (cell, id) in Vec::from_iter(source.file.snapshots()) {
-        visit(&load_table(&mut source, cell, id)?);
+        visit(EpochRank::of_cell(source.file.header(), cell), &load_table(&mut source, cell, id)?);
     }
     Ok(())
 }
