@@ -222,7 +222,7 @@ fn each_cell_is_restored_from_its_newest_backup() {
     cluster.kill(0);
     reformat(&cluster, 0, layout(2, 2));
     cluster.start_all();
-    cli.ok("snapshot save reformatted");
+    cli.eventually("snapshot save reformatted", 0, "");
     cluster.kill(0);
     let mismatch = "with 2 cells; use backups of a single cluster";
     cli.fails("restore --grace 1m --config node-1.toml --epoch 1 early", 70, mismatch);
