@@ -32,7 +32,8 @@ pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// After the loss of all data, use `lockstep restore` instead: a new cluster grants locks that are still
 /// held. The command refuses if a member has been restored, if the nodes' `[backup]` prefix has backups or
 /// cannot be listed, or if another cluster has dialed a member. To notice that, each member first listens for
-/// 5 s.
+/// 5 s. A running cluster that has replaced all its initial members may no longer dial them, and then only its
+/// backups reveal it.
 ///
 /// Exit codes: 0 initialized, or already initialized; 69 timed out; 70 refused, or empty members leave a
 /// cell without a majority; 77 not an admin.

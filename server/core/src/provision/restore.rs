@@ -54,7 +54,14 @@ pub enum Member {
     /// It holds a restored state, and has bootstrapped no cell.
     Restored(StateId),
     /// It runs a bootstrapped cell of this cluster.
-    Running(Epoch),
+    Running {
+        /// The epoch of its cells.
+        epoch: Epoch,
+        /// False if some cells are in another node group.
+        hosts_every_cell: bool,
+    },
+    /// It runs with the data of this other cluster.
+    Foreign(ClusterId),
     /// It has any other data.
     Occupied,
 }
@@ -76,10 +83,14 @@ pub fn unfinished_epoch(members: &[Member]) -> Option<Epoch> {
 }
 
 /// Returns the epoch of a restore that every member holds, and whose cluster has started.
+///
+/// Once a cell has moved to another node group, the members cannot show that it still runs.
 pub fn finished_epoch(members: &[Member]) -> Option<Epoch> {
-    let epoch =
-        members.iter().find_map(|it| if let Member::Running(epoch) = it { Some(*epoch) } else { None })?;
-    let holds = |member: &Member| *member == Member::Running(epoch) || member.restored_epoch() == Some(epoch);
+    let epoch = members
+        .iter()
+        .find_map(|it| if let Member::Running { epoch, .. } = it { Some(*epoch) } else { None })?;
+    let running = Member::Running { epoch, hosts_every_cell: true };
+    let holds = |member: &Member| *member == running || member.restored_epoch() == Some(epoch);
     (epoch > Epoch(0) && members.iter().all(holds)).then_some(epoch)
 }
 
@@ -104,7 +115,11 @@ pub fn fill_order(members: &[Member], state: &StateId) -> Result<Vec<usize>, usi
             Member::Empty { .. } => order.push(position),
             Member::Local => local = Some(position),
             Member::Restored(held) if held == state => {}
-            Member::Restored(_) | Member::Unknown | Member::Running(_) | Member::Occupied => {
+            Member::Restored(_)
+            | Member::Unknown
+            | Member::Running { .. }
+            | Member::Foreign(_)
+            | Member::Occupied => {
                 return Err(position);
             }
         }

@@ -11,6 +11,7 @@ mod location;
 mod members;
 mod plan;
 mod prompt;
+mod refusal;
 mod report;
 mod source;
 mod state;
@@ -39,6 +40,7 @@ use self::grace::{Grace, parse_grace};
 use self::local::LocalDirectory;
 use self::members::Members;
 use self::plan::Plan;
+use self::refusal::{advise, check_survivors};
 use self::report::Outcome;
 use self::source::Sources;
 use self::survivors::Survivors;
@@ -48,12 +50,6 @@ use crate::config::{self, NodeArgs, ServeConfig};
 
 const HOW_TO_EMPTY: &str = "follow \"Empty a data directory\" in docs/ops/restore.md";
 const ABANDON: &str = "To start over, follow \"Abandon a restore\" in docs/ops/restore.md";
-const SURVIVOR_STEPS: &str = "Run this command on a member that still has its data, if there is one. Stop that \
-    node first, and leave its data in place. On each other node that still has data of this cluster:\n  \
-    1. Stop the node.\n  \
-    2. Run `lockstep snapshot save --data DATA_DIRECTORY FILE`, and add FILE to this command.\n  \
-    3. Follow \"Empty a data directory\" in docs/ops/restore.md.\n  \
-    4. If the node is in `cluster.members`, start it again.";
 
 /// Restore a cluster that has lost most or all of its data.
 ///
@@ -64,8 +60,8 @@ const SURVIVOR_STEPS: &str = "Run this command on a member that still has its da
 /// The command shows a plan. Unless both the epoch and the grace period are given, it then asks, or changes
 /// nothing if there is no terminal. If it is interrupted, run it again.
 ///
-/// It refuses while it can reach a node that still serves a cell. It connects with the node's certificate,
-/// unless TLS options are given.
+/// It refuses while it can reach a node that still serves a cell, or that holds another restore and is not
+/// in `cluster.members`. It connects with the node's certificate, unless TLS options are given.
 ///
 /// All sessions, leases and locks are discarded. With several sources, the newest snapshot of each cell is
 /// used, and the grace period covers all of them.
@@ -102,8 +98,8 @@ pub(crate) struct RestoreArgs {
     /// backup.
     #[arg(long)]
     drill: bool,
-    /// Restore although nodes of the cluster are running. They halt if they reach the restored cluster after
-    /// it has started, and grant the same locks until then.
+    /// Restore although nodes of the cluster, or of another restore, are running. They halt if they reach the
+    /// restored cluster after it has started, and grant the same locks until then.
     #[arg(long, conflicts_with = "drill")]
     ignore_running_nodes: bool,
     /// How long to wait for the members to answer, and then for the restored cluster to start.
@@ -197,27 +193,18 @@ impl<'a> Restore<'a> {
             && survivors.are_all_in(epoch)
             && (!args.epoch_args.is_given() || args.epoch_args.epoch() == Some(epoch))
         {
-            print(&report::describe_finished(epoch, args.json));
+            print(&report::describe_finished(args, epoch));
             return Ok(());
         }
-        let own = &members.states[usize::from(self.settings.node.node.0) - 1];
-        check_survivors(args, &survivors).map_err(|mut failure| {
-            if matches!(own, Member::Running(_)) {
-                failure.message += &format!(
-                    "\n{} is this host's node, so only stop it, and skip steps 2 to 4 for it.",
-                    self.settings.local.own.client
-                );
-            }
-            failure
-        })?;
+        check_survivors(&self, &members, &survivors)?;
         if !args.only_plans() {
-            members.check_ready()?;
+            members.check_ready(&advise(&self, &members, &survivors))?;
         }
         let plan = Plan::new(&mut self, survey, members, &survivors)?;
         let grace = prompt::confirm(&self, &plan)?;
         if !args.has_choices() {
             // An old node may have come back while the operator read the plan.
-            check_survivors(args, &self.find_survivors()?)?;
+            check_survivors(&self, &plan.members, &self.find_survivors()?)?;
         }
         self.execute(&plan, grace)
     }
@@ -325,24 +312,6 @@ fn check_user(data: &Path) -> Result<(), Failure> {
         )),
         None => Ok(()),
     }
-}
-
-/// Refuses if an old node may be serving.
-fn check_survivors(args: &RestoreArgs, survivors: &Survivors) -> Result<(), Failure> {
-    let Some(nodes) = survivors.running() else { return Ok(()) };
-    if !args.ignore_running_nodes {
-        return fail(format!(
-            "nothing was changed: these nodes may grant the same locks as the restored cluster:\n\
-             {nodes}\n\
-             If this is a rehearsal, leave them running, and pass --drill on other machines. Go on only if \
-             the cluster must be restored.\n{SURVIVOR_STEPS}"
-        ));
-    }
-    print_stderr(&format!(
-        "warning: these nodes grant the same locks, and halt only if they reach the restored \
-         cluster after it has started:\n{nodes}"
-    ));
-    Ok(())
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ mod priority;
 mod proxy;
 mod restart;
 mod restore;
+mod restore_mistakes;
 mod restore_sources;
 mod rollback;
 mod secrets;

@@ -31,10 +31,11 @@ fn spawn_on_terminal(cli: &Cli, line: &str) -> (Process, File) {
     (process, keyboard.into())
 }
 
+const GUIDE: &str = include_str!("../../../../docs/ops/restore.md");
+
 /// Runs the script of "Empty a data directory".
 fn empty_as_documented(fleet: &Fleet, node: u8) {
-    let guide = include_str!("../../../../docs/ops/restore.md");
-    let section = guide.split_once("# Empty a data directory").unwrap().1;
+    let section = GUIDE.split_once("# Empty a data directory").unwrap().1;
     let script = section.split("```").nth(1).unwrap().strip_prefix("sh").unwrap();
     let script = script.replace("sudo -u lockstep ", "").replace("/var/lib/lockstep", &fleet.name(node));
     let mut shell = fleet.offline().command("sh");
@@ -62,6 +63,50 @@ fn one_command_restores_all_disks_and_a_second_disaster_needs_a_new_epoch() {
     cli.fails(&restore, 70, "has claimed epoch 1");
     cli.ok(&restore_line(&fleet, 2, "--epoch 2 --grace 0s"));
     assert_grants(&fleet, 2);
+}
+
+#[test]
+fn documented_commands_load_the_environment_of_the_service() {
+    let fleet = stopped_cluster(1);
+    let cli = fleet.offline();
+    let blocks = GUIDE.split("```sh").skip(1).map(|rest| rest.split_once("```").unwrap().0);
+    let scripts = Vec::from_iter(blocks.filter(|block| block.contains("lockstep restore")));
+    assert_eq!(scripts.len(), 2);
+    for script in scripts {
+        let script = script
+            .replace("sudo -u lockstep ", "")
+            .replace("sudo systemctl", "true")
+            .replace("lockstep restore", &format!("{PROGRAM} restore"))
+            .replace("/etc/lockstep.toml", "config")
+            .replace("/etc/lockstep/env", "./env")
+            .replace("/mnt/backups/lockstep/", "backups/");
+        let spawn = || {
+            let mut shell = cli.command("sh");
+            shell.args(["-c", &script]);
+            Process::spawn(shell)
+        };
+        // The file is optional.
+        expect_exit(spawn(), 70, "pass this node's --name");
+        cli.write("env", &format!("LOCKSTEP_NODE_NAME={}\n", fleet.name(1)));
+        expect_exit(spawn(), 2, "plan for restoring");
+        std::fs::remove_file(cli.path("env")).unwrap();
+    }
+}
+
+#[test]
+fn restore_asks_for_a_new_backup_unless_it_is_a_drill() {
+    let mut fleet = stopped_cluster(1);
+    let cli = fleet.offline();
+    let advice = "save a new backup";
+    for is_drill in [true, false] {
+        replace_disks(&mut fleet, &[1]);
+        let restore =
+            restore_line(&fleet, 1, &format!("{CHOICES} {}", if is_drill { "--drill" } else { "" }));
+        for outcome in ["restored with epoch 1", "has finished"] {
+            let stdout = cli.prints(&restore, outcome);
+            assert_eq!(stdout.contains(advice), !is_drill, "{stdout}");
+        }
+    }
 }
 
 #[test]

@@ -147,6 +147,7 @@ pub(crate) fn check_epoch_claims(mut fleet: Fleet, url: &str) {
         let advice = cli.fails(&restore, 2, &format!("--epoch {epoch} and"));
         assert!(advice.contains(&format!("trusts {url}")) && !advice.contains("skipped"), "{advice:?}");
         assert_eq!(advice.contains("has claimed epoch"), epoch == 2, "{advice:?}");
+        assert_eq!(advice.contains("must share"), !url.starts_with("s3://"), "{advice:?}");
         let command = format!("{restore} --epoch {epoch}");
         assert!(!cli.expect(&command, 0, "restored with").contains(&format!("has claimed epoch {epoch}")));
         cli.prints(&command, "already restored");

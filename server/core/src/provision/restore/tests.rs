@@ -12,6 +12,10 @@ fn state(epoch: u16, backup: u64) -> StateId {
     StateId { cluster: ClusterId([1; 16]), epoch: Epoch(epoch), cells }
 }
 
+fn running(epoch: u16) -> Member {
+    Member::Running { epoch: Epoch(epoch), hosts_every_cell: true }
+}
+
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
     FindEmpty(usize),
@@ -98,7 +102,7 @@ impl World {
         if held.len() == MEMBERS {
             let used = held[0].epoch;
             assert!(used > self.used, "an epoch runs twice, or falls: {self:?}");
-            next.push(World { members: vec![Member::Running(used); MEMBERS], used, ..self.clone() });
+            next.push(World { members: vec![running(used.0); MEMBERS], used, ..self.clone() });
         }
         if self.has_failed {
             return next;
@@ -150,18 +154,18 @@ fn local_member_is_filled_last_and_only_if_all_others_are_ready() {
     let ours = state(2, 1);
     assert_eq!(fill_order(&[Member::Local, EMPTY, EMPTY], &ours), Ok(vec![1, 2, 0]));
     assert_eq!(fill_order(&[Member::Local, Member::Restored(ours.clone()), EMPTY], &ours), Ok(vec![2, 0]));
-    for other in [Member::Unknown, Member::Occupied, Member::Running(Epoch(2)), Member::Restored(state(2, 2))]
-    {
+    let foreign = Member::Foreign(ClusterId([2; 16]));
+    for other in [Member::Unknown, Member::Occupied, foreign, running(2), Member::Restored(state(2, 2))] {
         assert_eq!(fill_order(&[Member::Local, EMPTY, other], &ours), Err(2));
     }
 }
 
 #[test]
 fn restore_has_finished_only_if_every_member_holds_it() {
-    let running = |epoch| Member::Running(Epoch(epoch));
     assert_eq!(finished_epoch(&[running(2), Member::Restored(state(2, 1))]), Some(Epoch(2)));
     assert_eq!(finished_epoch(&[running(0), running(0)]), None);
     assert_eq!(finished_epoch(&[Member::Restored(state(2, 1))]), None);
+    assert_eq!(finished_epoch(&[Member::Running { epoch: Epoch(2), hosts_every_cell: false }]), None);
     for other in [EMPTY, Member::Local, Member::Unknown, running(1), Member::Restored(state(3, 1))] {
         assert_eq!(finished_epoch(&[running(2), other]), None);
     }

@@ -129,12 +129,16 @@ pub(super) fn describe_epoch(epoch: Epoch, epochs: &EpochRecord, members: &[Memb
             claimed.epoch, claimed.evidence
         );
     }
-    text + &match &epochs.trusted {
-        Some(location) => format!("  This plan trusts {location} to have recorded every earlier restore.\n"),
-        None => {
-            "  No backup location confirms that, so check your own record, and add this epoch.\n".to_owned()
-        }
+    let Some(location) = &epochs.trusted else {
+        return text + "  No backup location confirms that, so check your own record, and add this epoch.\n";
+    };
+    text += &format!("  This plan trusts {location} to have recorded every earlier restore.\n");
+    if location.is_local() {
+        text += "  All nodes must share that directory. If each has its own, another host may have recorded a \
+                 higher epoch, and fences would fall. In that case, pass an --epoch above all that the cluster \
+                 has used, or --above-token with the highest fence that your resources have seen.\n";
     }
+    text
 }
 
 /// Suggests a date-based epoch above `newest`, so that a restore on a later day gets a higher one.

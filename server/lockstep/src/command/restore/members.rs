@@ -14,7 +14,7 @@ use lockstep_wire::provision::{DeliveredSnapshot, Delivery};
 use lockstep_wire::{CellId, Epoch, NodeId, Rows, Status};
 
 use super::survivors::{Finding, TIMEOUT, examine};
-use super::{ABANDON, SURVIVOR_STEPS, fail};
+use super::{ABANDON, fail};
 use crate::command::failure::Failure;
 
 /// Includes the time in which the node writes a WAL segment for each shard.
@@ -68,7 +68,8 @@ impl Members {
                 Ok(Some(Member::Empty { .. })) => "is empty and waiting".to_owned(),
                 Ok(Some(Member::Local)) => "is the stopped node on this host".to_owned(),
                 Ok(Some(Member::Restored(state))) => format!("holds a restore with epoch {}", state.epoch),
-                Ok(Some(Member::Running(epoch))) => format!("is running with data of epoch {epoch}"),
+                Ok(Some(Member::Running { epoch, .. })) => format!("is running with data of epoch {epoch}"),
+                Ok(Some(Member::Foreign(id))) => format!("is running with data of cluster {id}"),
                 Ok(Some(Member::Occupied | Member::Unknown)) => "is running with other data".to_owned(),
                 Ok(None) => {
                     return fail(format!(
@@ -93,13 +94,14 @@ impl Members {
         unready.map(|(_, description)| format!("\n  {description}")).collect()
     }
 
-    pub(super) fn check_ready(&self) -> Result<(), Failure> {
+    /// Refuses with `advice` unless every member can take part.
+    pub(super) fn check_ready(&self, advice: &str) -> Result<(), Failure> {
         if self.states.iter().all(Member::is_ready) {
             return Ok(());
         }
         let message = format!(
             "nothing was changed: every member on another host must be running with an empty data \
-             directory, but:{}\nStart each member that has lost its data. {SURVIVOR_STEPS}",
+             directory, but:{}\n{advice}",
             self.unready()
         );
         let code = if self.states.contains(&Member::Unknown) { exit::NO_CLUSTER } else { exit::FAILED };
@@ -133,7 +135,8 @@ async fn classify(
             let addresses = info.members.iter().map(|member| &member.client_address);
             (info.node == node && addresses.eq(&cluster.endpoints)).then_some(Member::Restored(state))
         }
-        Finding::Serving { epoch, .. } => Some(Member::Running(epoch)),
+        Finding::Serving { epoch, hosts_every_cell, .. } => Some(Member::Running { epoch, hosts_every_cell }),
+        Finding::Foreign(id) => Some(Member::Foreign(id)),
         _ => Some(Member::Occupied),
     })
 }

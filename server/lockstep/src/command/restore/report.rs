@@ -6,13 +6,15 @@ use lockstep_node::old_data;
 use lockstep_wire::{CellId, Epoch, SnapshotId};
 use serde_json::{Value, json};
 
-use super::Restore;
 use super::epoch::describe_epoch;
 use super::grace::{describe_age, describe_periods, periods_json};
 use super::plan::{Plan, PlannedSource};
 use super::state::{RestoredCells, SavedCell};
+use super::{Restore, RestoreArgs};
 
 const APPLY_POLICY: &str = "If you use a policy, apply the current one with `lockstep policy apply FILE`";
+const SAVE_BACKUP: &str =
+    "Then save a new backup with `lockstep snapshot save`, because earlier ones may have an outdated policy";
 const CHECK: &str =
     "`lockstep status` shows the wait that is left, and `lockstep health` passes when it is over";
 
@@ -88,14 +90,15 @@ pub(super) fn plan_json(restore: &Restore<'_>, plan: &Plan) -> Value {
 }
 
 /// Reports a restore whose cluster has started, so that its initial state can no longer be compared.
-pub(super) fn describe_finished(epoch: Epoch, is_json: bool) -> String {
-    if is_json {
+pub(super) fn describe_finished(args: &RestoreArgs, epoch: Epoch) -> String {
+    if args.json {
         return json!({ "epoch": epoch.0, "already_restored": true, "started": true }).to_string();
     }
+    let save = if args.drill { String::new() } else { format!("{SAVE_BACKUP}.\n") };
     format!(
         "nothing was changed: a restore with epoch {epoch} has finished, and all its members are running. It \
-         may have had other sources or another grace period than this command.\n{APPLY_POLICY}.\n{CHECK}.\n\
-         If you need a new restore, follow \"Several survivors\" in docs/ops/restore.md."
+         may have had other sources or another grace period than this command.\n{APPLY_POLICY}.\n{save}\
+         {CHECK}.\nIf you need a new restore, follow \"Several survivors\" in docs/ops/restore.md."
     )
 }
 
@@ -129,7 +132,11 @@ impl Outcome {
             text += "  * Start the node on this host. The cluster starts when all members are running.\n";
         }
         let policy = if self.has_policy { "the sources' policy, which may be outdated" } else { "no policy" };
-        text += &format!("  * {APPLY_POLICY}. The cluster has {policy}.\n  * {CHECK}.\n");
+        text += &format!("  * {APPLY_POLICY}. The cluster has {policy}.\n");
+        if !restore.args.drill {
+            text += &format!("  * {SAVE_BACKUP}.\n");
+        }
+        text += &format!("  * {CHECK}.\n");
         if settings.local.cells != cluster.cells {
             text +=
                 &format!("  * Set `cluster.cells = {}` before you add or replace a node.\n", cluster.cells);

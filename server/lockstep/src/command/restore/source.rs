@@ -273,12 +273,27 @@ async fn scan_prefix(
         find(&*store, prefix).await.map(|found| {
             if found.iter().any(|it| it.header.cluster == cluster) {
                 epochs.trusted.get_or_insert_with(|| prefix.clone());
+            } else if is_configured {
+                warn_of_other_clusters(prefix, cluster, &found);
             }
             stored.damaged.extend(last.filter(|last| found.iter().all(|it| it.url != *last)));
             stored.complete.extend(found.into_iter().filter(|it| it.header.cluster == cluster));
         })
     };
     with_timeout(prefix, listing).await
+}
+
+/// After a total loss, only the configured location shows that the sources are from the wrong cluster.
+fn warn_of_other_clusters(prefix: &ObjectUrl, cluster: ClusterId, found: &[Backup]) {
+    let others: BTreeSet<String> = found.iter().map(|it| format!("cluster {}", it.header.cluster)).collect();
+    if !others.is_empty() {
+        print_stderr(&format!(
+            "warning: the sources are from cluster {cluster}, but this node's backup location {prefix} has \
+             only backups of {}. Check that you have named the right backups: those of another cluster have \
+             the wrong policy, and their grace period may not outlast this cluster's leases",
+            Vec::from_iter(others).join(" and ")
+        ));
+    }
 }
 
 async fn add_claims(

@@ -10,11 +10,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use lockstep_client::Error;
 use lockstep_client::admin::{StatusInfo, members_of, provision, status_of};
-use lockstep_core::provision::restore::{CellStateId, StateId};
+use lockstep_core::provision::restore::{CellStateId, Member, StateId};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status::{error_cause, listed_members};
 use lockstep_wire::limit::{CELLS_MAX, MEMBERS_MAX};
-use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, SnapshotId, Status};
+use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId, SnapshotId, Status};
 
 use super::source::EpochRecord;
 use crate::command::failure::Failure;
@@ -30,12 +30,21 @@ const ADDRESSES_MAX: usize = 2 * CELLS_MAX * MEMBERS_MAX;
 pub(super) enum Finding {
     /// Nothing answered.
     Unreachable,
-    /// A node that cannot grant locks of this cluster: it is empty, only redirects, or is in another cluster.
+    /// A node that cannot grant locks of this cluster: it is empty, or only redirects.
     Idle,
+    /// A node of this other cluster.
+    Foreign(ClusterId),
     /// A node whose cells are not bootstrapped, such as one that was just restored.
     Waiting(StateId),
     /// A node with replicas of bootstrapped cells.
-    Serving { cells: CellSet, epoch: Epoch },
+    Serving {
+        cells: CellSet,
+        epoch: Epoch,
+        /// The cells whose leader it knows.
+        with_leader: CellSet,
+        /// Counts the cells that are still bootstrapping too.
+        hosts_every_cell: bool,
+    },
     /// A process that did not report its cells, for this reason. It may be serving.
     Unknown(String),
 }
@@ -78,14 +87,38 @@ impl Survivors {
     /// Describes the nodes that may be granting locks, one per line.
     pub(super) fn running(&self) -> Option<String> {
         let lines = self.0.iter().filter_map(|(address, finding)| match finding {
-            Finding::Serving { cells, epoch } => {
+            Finding::Serving { cells, epoch, .. } => {
                 let noun = if cells.count() == 1 { "cell" } else { "cells" };
                 Some(format!("  {address} serves {noun} {cells} in epoch {epoch}"))
             }
             Finding::Unknown(cause) => Some(format!("  {address} answers, but cannot be checked: {cause}")),
-            Finding::Unreachable | Finding::Idle | Finding::Waiting(_) => None,
+            Finding::Unreachable | Finding::Idle | Finding::Foreign(_) | Finding::Waiting(_) => None,
         });
         lines.reduce(|text, line| format!("{text}\n{line}"))
+    }
+
+    /// Describes the nodes outside `cluster` that hold another restore, one per line.
+    pub(super) fn rivals(&self, cluster: &Cluster, members: &[Member]) -> Option<String> {
+        let lines = self.0.iter().filter_map(|(address, finding)| {
+            let Finding::Waiting(state) = finding else { return None };
+            // A backup may list a member under another address, so its state identifies it too.
+            let is_ours =
+                cluster.endpoints.contains(address) || members.contains(&Member::Restored(state.clone()));
+            let is_rival = state.epoch > Epoch(0) && !is_ours;
+            is_rival.then(|| format!("  {address} holds another restore with epoch {}", state.epoch))
+        });
+        lines.reduce(|text, line| format!("{text}\n{line}"))
+    }
+
+    /// Returns the cells of which some node knows a leader.
+    pub(super) fn cells_with_leader(&self) -> CellSet {
+        let mut cells = CellSet::default();
+        for finding in self.0.values() {
+            if let Finding::Serving { with_leader, .. } = finding {
+                cells = cells.union(*with_leader);
+            }
+        }
+        cells
     }
 
     /// Returns whether every node that may be granting locks is in this epoch.
@@ -93,7 +126,7 @@ impl Survivors {
         self.0.values().all(|finding| match finding {
             Finding::Serving { epoch, .. } => *epoch == expected,
             Finding::Unknown(_) => false,
-            Finding::Unreachable | Finding::Idle | Finding::Waiting(_) => true,
+            Finding::Unreachable | Finding::Idle | Finding::Foreign(_) | Finding::Waiting(_) => true,
         })
     }
 
@@ -106,7 +139,7 @@ impl Survivors {
                 Finding::Waiting(StateId { epoch, .. }) => {
                     epochs.add_claimed(epoch, format!("on the node at {address}"))
                 }
-                Finding::Unreachable | Finding::Idle | Finding::Unknown(_) => {}
+                Finding::Unreachable | Finding::Idle | Finding::Foreign(_) | Finding::Unknown(_) => {}
             }
         }
         epochs
@@ -139,15 +172,16 @@ pub(super) async fn examine(
         Err(error) => return Err(error),
     };
     if id != cluster.id {
-        return Ok(Finding::Idle);
+        return Ok(Finding::Foreign(id));
     }
     let mut cells = CellSet::default();
+    let mut with_leader = CellSet::default();
     let mut highest = None;
     let mut states = Vec::new();
     for cell in (0..cluster.cells).map(CellId) {
         let reply = status_of(address, id, cell, TIMEOUT, credentials).await;
         listed.extend(listed_members(&reply).into_iter().cloned());
-        let StatusInfo { lineage, applied, term, digest, .. } = match reply {
+        let StatusInfo { lineage, applied, term, digest, leader, .. } = match reply {
             Ok(status) => status,
             Err(Error::NotHosted { .. }) => continue,
             Err(error) => return Err(error),
@@ -157,11 +191,15 @@ pub(super) async fn examine(
         if lineage.is_bootstrapped() {
             cells = cells.union(CellSet::of(cell));
         }
+        if leader != NodeId(0) {
+            with_leader = with_leader.union(CellSet::of(cell));
+        }
     }
+    let hosts_every_cell = states.len() == usize::from(cluster.cells);
     Ok(match highest {
         None => Finding::Idle,
         Some(epoch) if cells.is_empty() => Finding::Waiting(StateId { cluster: id, epoch, cells: states }),
-        Some(epoch) => Finding::Serving { cells, epoch },
+        Some(epoch) => Finding::Serving { cells, epoch, with_leader, hosts_every_cell },
     })
 }
 
@@ -172,7 +210,15 @@ mod tests {
     #[test]
     fn waiting_node_only_claims_its_epoch() {
         let survivors = Survivors(BTreeMap::from([
-            ("a:1".to_owned(), Finding::Serving { cells: CellSet::all(2), epoch: Epoch(3) }),
+            (
+                "a:1".to_owned(),
+                Finding::Serving {
+                    cells: CellSet::all(2),
+                    epoch: Epoch(3),
+                    with_leader: CellSet::default(),
+                    hosts_every_cell: true,
+                },
+            ),
             (
                 "b:1".to_owned(),
                 Finding::Waiting(StateId { epoch: Epoch(7), ..StateId::of(ClusterId::default(), &[]) }),
@@ -182,5 +228,15 @@ mod tests {
         assert_eq!(epochs.used.epoch, Epoch(3));
         assert_eq!(epochs.claimed.epoch, Epoch(7));
         assert_eq!(survivors.running().as_deref(), Some("  a:1 serves cells 0,1 in epoch 3"));
+    }
+
+    #[test]
+    fn only_another_restore_outside_the_members_is_a_rival() {
+        let state = |epoch| StateId { epoch: Epoch(epoch), ..StateId::of(ClusterId::default(), &[]) };
+        let findings = [("member:1", 1), ("alias:1", 2), ("joining:1", 0), ("rival:1", 3)]
+            .map(|(address, epoch)| (address.to_owned(), Finding::Waiting(state(epoch))));
+        let cluster = Cluster { endpoints: vec!["member:1".to_owned()], ..Cluster::default() };
+        let rivals = Survivors(findings.into()).rivals(&cluster, &[Member::Restored(state(2))]);
+        assert_eq!(rivals.as_deref(), Some("  rival:1 holds another restore with epoch 3"));
     }
 }
