@@ -322,6 +322,8 @@ mutants! {
     RemovalNoticeUnchecked = "removal-notice-unchecked",
     /// A cell accepts a move's step from a group that outlived a restore (`docs/design/groups.md`).
     StepEpochIgnored = "step-epoch-ignored",
+    /// Old nodes that have a leader do not ask a restored member for its epoch (`docs/design/groups.md`).
+    RejectedLinkStartsNoExchange = "rejected-link-starts-no-exchange",
     /// A worker does not wait for a leaving worker with another count (`docs/design/partitions.md`).
     LeavingWorkerForgotten = "leaving-worker-forgotten",
     /// The quotas of a pool add up to less than its count (`docs/design/partitions.md`).

@@ -2,7 +2,7 @@
 //!
 //! Both use an *exchange*: a short-lived connection to a peer port, on which each side sends its directory.
 //! Any exchange may fail, because refreshes and steps are repeated. A node that hosts every cell starts none
-//! while its cells have leaders.
+//! while its cells have leaders, and its peers accept its links.
 
 use std::collections::BTreeMap;
 
@@ -90,11 +90,17 @@ impl Exchanges {
         )))
     }
 
-    /// Picks the next of `candidates` that has no exchange in progress, so that a dead node delays no other.
+    /// Whether there is room for an exchange with `node`. Each node gets one at a time, so that a dead one
+    /// delays no other.
+    fn may_dial(&self, node: NodeId) -> bool {
+        let dialed = || self.open.values().filter_map(|exchange| exchange.dialed);
+        dialed().count() < DIALED_MAX && dialed().all(|other| other != node)
+    }
+
+    /// Picks the next of `candidates` that may be dialed.
     fn pick(&mut self, own: NodeId, mut candidates: Vec<Member>) -> Option<Member> {
-        let dialed: Vec<NodeId> = self.open.values().filter_map(|exchange| exchange.dialed).collect();
-        candidates.retain(|it| it.node != own && !it.peer_address.is_empty() && !dialed.contains(&it.node));
-        if candidates.is_empty() || dialed.len() >= DIALED_MAX {
+        candidates.retain(|it| it.node != own && !it.peer_address.is_empty() && self.may_dial(it.node));
+        if candidates.is_empty() {
             return None;
         }
         self.turn = self.turn.wrapping_add(1);
@@ -186,6 +192,13 @@ impl<S: Copy> Exchanger<'_, S> {
         self.start_exchange(nodes, CellId(0), &[], host);
     }
 
+    /// Asks the node at `target` for its directory, unless an exchange with it is in progress.
+    pub(crate) fn refresh_from(&mut self, target: DialTarget<'_>, host: &mut impl Host<Socket = S>) {
+        if self.exchanges.may_dial(target.node) {
+            self.dial(target, CellId(0), &[], host);
+        }
+    }
+
     /// Dials one of `candidates`, to send `steps` to its shard for `cell`.
     fn start_exchange(
         &mut self,
@@ -200,6 +213,11 @@ impl<S: Copy> Exchanger<'_, S> {
             return;
         };
         let target = DialTarget { node, address: &peer_address, failures: self.exchanges.turn };
+        self.dial(target, cell, steps, host);
+    }
+
+    fn dial(&mut self, target: DialTarget<'_>, cell: CellId, steps: &[u8], host: &mut impl Host<Socket = S>) {
+        let node = target.node;
         let dial = |id| host.dial(id, target).map(|(socket, _)| socket);
         let Ok(id) = self.connections.try_insert(Stage::Exchange, dial) else { return };
         let config = self.config;

@@ -28,6 +28,7 @@ mod members;
 mod messages;
 mod multi_lock;
 mod namespaces;
+mod old_nodes;
 mod partial_restore;
 mod partitions;
 mod pause;

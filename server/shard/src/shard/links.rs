@@ -14,7 +14,7 @@ use lockstep_wire::{CellId, CellSet, Epoch, Field, Incarnation, NodeId, Status, 
 use super::Shard;
 use crate::connections::{HANDSHAKE_BACKLOG_BYTES_MAX, Stage};
 use crate::exchange::{ExchangeAction, Exchanger};
-use crate::host::{Host, LogEvent, ShardExit};
+use crate::host::{DialTarget, Host, LogEvent, ShardExit};
 use crate::link::{Link, LinkId, Peer};
 use crate::trunks;
 
@@ -140,6 +140,7 @@ impl<S: Copy + Debug> Shard<S> {
             _ => None,
         };
         let node = link_id.node;
+        let is_own_cluster = reply.as_ref().is_some_and(|it| it.cluster == self.config.identity.cluster);
         let validated = match reply {
             Some(reply) => validate_reply(self.cells().values(), node, &reply).map(|()| reply),
             None => Err("the remote side is not a Lockstep node".to_owned()),
@@ -150,6 +151,9 @@ impl<S: Copy + Debug> Shard<S> {
                 host.log(LogEvent::PeerHandshakeFailed { node, detail: &detail });
                 if let Some(link) = self.peers.link(link_id) {
                     link.last_error = detail;
+                }
+                if is_own_cluster {
+                    self.check_for_restore(link_id, host);
                 }
                 return self.break_link(link_id, false, host);
             }
@@ -190,6 +194,18 @@ impl<S: Copy + Debug> Shard<S> {
             host.log(LogEvent::TimingMismatch { node, difference: &difference });
         }
         Ok(())
+    }
+
+    /// Exchanges directories with the node of this cluster that a link has reached but cannot use. If a restore
+    /// has replaced that member, this node learns the new epoch even while its cells have leaders.
+    ///
+    /// Each attempt of the link causes at most one exchange, so the link's backoff bounds the rate.
+    fn check_for_restore(&mut self, link: LinkId, host: &mut impl Host<Socket = S>) {
+        mutant!(RejectedLinkStartsNoExchange, { return });
+        let Some(peer) = self.peers.get_mut(link.node) else { return };
+        let Some(failures) = peer.link(link.cell).map(|link| link.failures) else { return };
+        let Some(address) = peer.address(failures).map(str::to_owned) else { return };
+        self.exchanger().refresh_from(DialTarget { node: link.node, address: &address, failures }, host);
     }
 
     /// Sends a peer's probe back, or handles the return of this shard's own.

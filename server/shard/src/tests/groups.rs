@@ -1,7 +1,7 @@
 //! Retirement, redirects and exchanges.
 
 use lockstep_core::Location;
-use lockstep_core::hello::encode_peer_hello;
+use lockstep_core::hello::{Hosting, encode_peer_hello, encode_reply};
 use lockstep_wire::directory::ExchangeMessage;
 use lockstep_wire::peer::{CellHello, Manifest, MemberIncarnation, PeerMessage};
 use lockstep_wire::route::{MoveAction, MoveStep};
@@ -171,4 +171,58 @@ fn replica_halts_when_it_learns_of_a_restore() {
         matches!(&exit, Err(ShardExit::Halted(reason)) if reason.contains("restored with epoch 1")),
         "{exit:?}"
     );
+}
+
+/// Completes a dial, and returns the role in its Hello.
+fn dialed_role(harness: &mut Harness, socket: usize) -> Role {
+    harness.iterate(vec![Event::Connected { id: harness.host.ids[socket] }]);
+    let sent = harness.take_sent(socket);
+    let mut assembler = Assembler::default();
+    let frame = assembler.next(&mut &sent[..], CLIENT_FRAME_BYTES_MAX).unwrap().unwrap();
+    Hello::decode(frame.body).unwrap().role
+}
+
+/// How often a leader dials in 10 s.
+#[derive(Debug, Default)]
+struct Dials {
+    links: usize,
+    exchanges: usize,
+}
+
+/// Runs a leader whose peer is a node of `cluster` that rejects every Hello.
+fn dials_to_rejecting_peer(cluster: ClusterId) -> Dials {
+    let mut harness = Harness::new();
+    harness.shard.config.connections_max = 100;
+    let mut answered = connect(&mut harness, 0) + 1;
+    let peer = Identity { cluster, ..remote(&harness, 1) };
+    let head = Header { kind: kind::HELLO, cell: CellId(0), correlation: Correlation(0) };
+    let mut rejection = Vec::new();
+    encode_reply(&peer, Hosting::default(), head, Status::Denied, "", &mut rejection);
+    let mut dials = Dials::default();
+    for _ in 0..1_000 {
+        harness.advance(10);
+        let sockets = answered..harness.host.ids.len();
+        answered = sockets.end;
+        for socket in sockets.clone() {
+            match dialed_role(&mut harness, socket) {
+                Role::PeerControl(_) => dials.links += 1,
+                Role::PeerExchange(_) => dials.exchanges += 1,
+                _ => {}
+            }
+        }
+        sockets.for_each(|socket| harness.send(socket, &rejection));
+    }
+    dials
+}
+
+#[test]
+fn rejected_link_starts_one_exchange_per_attempt_but_none_with_another_cluster() {
+    let own = superblock().cluster;
+    let dials = dials_to_rejecting_peer(own);
+    assert!((20..=25).contains(&dials.exchanges) && dials.exchanges <= dials.links, "{dials:?}");
+    // An empty node has no cluster id.
+    for other in [own.for_drill(), ClusterId([9; 16]), ClusterId::default()] {
+        let dials = dials_to_rejecting_peer(other);
+        assert!(dials.links >= 20 && dials.exchanges == 0, "{other}: {dials:?}");
+    }
 }

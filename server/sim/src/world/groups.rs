@@ -94,6 +94,9 @@ impl World {
             None if is_random => self.draw_move(),
             None => {}
         }
+        if is_random && self.is_moving_cells() {
+            self.disturb_promotions();
+        }
         let pause_percent = if self.is_moving_cells() { 2 } else { 50 };
         let rng = &mut self.groups.rng;
         let is_pausing = is_random && rng.percent(pause_percent);

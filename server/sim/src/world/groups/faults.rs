@@ -85,6 +85,28 @@ impl World {
         }
     }
 
+    /// Sometimes restores the cluster while a move has given the later nodes a majority of every cell, and an
+    /// initial member still votes. Those nodes crash before the restore, and the operator brings them back
+    /// together, so they can elect leaders in the old epoch.
+    pub(super) fn disturb_promotions(&mut self) {
+        let initial = self.plan.nodes;
+        let mut has_initial_voter = false;
+        for cell in CellSet::all(self.plan.cells).iter() {
+            let voters = self.config(cell).voters();
+            let replaced = voters.iter().filter(|node| node_index(**node) < initial).count();
+            if 2 * replaced >= voters.len() {
+                return;
+            }
+            has_initial_voter |= replaced > 0;
+        }
+        if !has_initial_voter || !self.plan.faults.restores || !self.groups.rng.percent(30) {
+            return;
+        }
+        let downtime = self.groups.rng.exponential(3_000 * MS);
+        (initial..self.groups.first_empty()).for_each(|node| self.crash(node, 0, downtime));
+        self.fabric.schedule.after(0, Event::Fault(Fault::Restore { node: 0, is_older: false }));
+    }
+
     /// Schedules a crash of a kind that the plan enables, and the restart.
     fn crash(&mut self, node: usize, delay: SimTime, downtime: SimTime) {
         let faults = &self.plan.faults;

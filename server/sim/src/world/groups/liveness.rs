@@ -58,17 +58,22 @@ impl World {
         (!retired.is_empty()).then(|| format!("keeps snapshots of the retired cells {retired}"))
     }
 
-    /// Finds a node of an earlier epoch that has state and has not halted, although it asks a restored node
-    /// for its remote cells.
+    /// Finds a node of an earlier epoch that has state and has not halted, although it dials a restored node:
+    /// for its remote cells, or as a member of its own.
     fn running_survivor(&self) -> Option<String> {
+        let is_restored = |node: usize| node < self.plan.nodes && self.is_healthy(node);
         let mut survivors = self.nodes.iter().filter(|node| node.is_outdated);
         let survivor = survivors.find(|node| {
             let (Some(process), Some(contacts)) = (&node.process, &node.machine.contacts) else {
                 return false;
             };
-            contacts.nodes.iter().any(|contact| *contact < self.plan.nodes && self.is_healthy(*contact))
-                && process.cell_set() != CellSet::all(self.plan.cells)
-                && process.cells().any(|(_, cell)| cell.epoch().is_some())
+            let dials_contact = process.cell_set() != CellSet::all(self.plan.cells)
+                && contacts.nodes.iter().copied().any(is_restored);
+            let mut locations = process.cells().filter_map(|(_, cell)| cell.location());
+            locations.any(|(_, location)| {
+                let mut members = location.members.iter().filter(|member| !member.peer_address.is_empty());
+                dials_contact || members.any(|member| is_restored(node_index(member.node)))
+            })
         })?;
         Some(format!("node {} has outlived a restore, and has not halted", Plan::node_id(survivor.index)))
     }

@@ -1,0 +1,118 @@
+//! Old nodes that still have a majority halt when they reach a restored node, and only then.
+
+use std::time::Duration;
+
+use crate::cli::await_stderr;
+use crate::support::disaster::{CHOICES, assert_grants, restore_line, stopped_cluster};
+use crate::support::groups::Fleet;
+use crate::{WAIT_TIMEOUT, wait_until};
+
+const HALTED: &str = "has been restored with epoch";
+/// Covers several attempts of a link, and several refreshes of the directory.
+const OBSERVATION: Duration = Duration::from_secs(3);
+
+/// Sets `cluster.members` for the nodes and commands that start from now on.
+fn set_members(fleet: &Fleet, nodes: &[u8]) {
+    let cli = fleet.offline();
+    let names: Vec<String> = nodes.iter().map(|node| fleet.name(*node)).collect();
+    let config = cli.read("config");
+    let old = config.lines().find(|line| line.starts_with("members = ")).unwrap();
+    cli.write("config", &config.replace(old, &format!("members = {names:?}")));
+}
+
+fn start_new_machine(fleet: &mut Fleet, node: u8) {
+    let name = fleet.name(node);
+    fleet.offline().ok(&format!("cert node {name} --host {name}"));
+    fleet.start_nodes(&[node]);
+    await_stderr(fleet.process(node), "the data directory is empty");
+}
+
+#[test]
+fn old_majority_halts_once_it_reaches_the_restored_survivor() {
+    let mut fleet = stopped_cluster(3);
+    set_members(&fleet, &[1, 4, 5]);
+    start_new_machine(&mut fleet, 4);
+    start_new_machine(&mut fleet, 5);
+    fleet.offline().ok(&restore_line(&fleet, 1, CHOICES));
+
+    // The old nodes have leaders before there is anything to learn.
+    set_members(&fleet, &[1, 2, 3]);
+    fleet.start_nodes(&[2, 3]);
+    fleet.cli(2).eventually("status", 0, "");
+    set_members(&fleet, &[1, 4, 5]);
+    fleet.start_nodes(&[1]);
+    for node in [2, 3] {
+        await_stderr(fleet.process(node), HALTED);
+    }
+
+    // They boot again, and know nothing of the restore.
+    set_members(&fleet, &[1, 2, 3]);
+    for node in [2, 3] {
+        fleet.kill(node);
+        _ = std::fs::remove_file(fleet.data(node).join("directory"));
+    }
+    fleet.start_nodes(&[2, 3]);
+    // A replica halts when it applies its first entry, which the other one may then never do.
+    wait_until("an old node halts", WAIT_TIMEOUT, || {
+        [2, 3].into_iter().find(|node| fleet.process(*node).stderr().contains(HALTED))
+    });
+    assert_grants(&fleet, 1);
+}
+
+/// Runs the stopped nodes 1 and 2, whose links to node 3 now fail, and checks that they keep granting.
+#[track_caller]
+fn assert_production_is_unaffected(fleet: &mut Fleet) {
+    set_members(fleet, &[1, 2, 3]);
+    fleet.start_nodes(&[1, 2]);
+    for node in [1, 2] {
+        await_stderr(fleet.process(node), "failed to establish peer link");
+    }
+    std::thread::sleep(OBSERVATION);
+    for node in [1, 2] {
+        let log = fleet.process(node).stderr();
+        assert!(!log.contains(HALTED), "{log}");
+    }
+    assert_grants(fleet, 0);
+}
+
+#[test]
+fn drill_at_the_address_of_a_member_does_not_halt_production() {
+    let mut fleet = stopped_cluster(3);
+    fleet.wipe(3);
+    set_members(&fleet, &[3]);
+    fleet.offline().ok(&restore_line(&fleet, 3, "--epoch 9 --grace 0s --drill"));
+    fleet.start_nodes(&[3]);
+    fleet.cli(3).eventually("health", 0, "restore drill");
+    assert_production_is_unaffected(&mut fleet);
+}
+
+#[test]
+fn restored_cluster_of_another_id_at_the_address_of_a_member_does_not_halt_production() {
+    let mut fleet = stopped_cluster(3);
+    fleet.wipe(3);
+    set_members(&fleet, &[3]);
+    fleet.start_nodes(&[3]);
+    let other = fleet.cli(3);
+    other.ok("init --ignore-peers --timeout 18s");
+    other.ok("snapshot save other");
+    fleet.wipe(3);
+    let name = fleet.name(3);
+    fleet.offline().ok(&format!("restore --config config --name {name} --epoch 9 --grace 0s other"));
+    fleet.start_nodes(&[3]);
+    other.eventually("status", 0, "");
+    assert_production_is_unaffected(&mut fleet);
+}
+
+/// The operator can still abandon a restore that has not started.
+#[test]
+fn restore_that_never_started_does_not_halt_production() {
+    let mut fleet = stopped_cluster(3);
+    fleet.wipe(3);
+    set_members(&fleet, &[3, 4]);
+    start_new_machine(&mut fleet, 4);
+    fleet.offline().ok(&restore_line(&fleet, 3, "--epoch 9 --grace 0s"));
+    fleet.kill(4);
+    fleet.start_nodes(&[3]);
+    await_stderr(fleet.process(3), "serving");
+    assert_production_is_unaffected(&mut fleet);
+}
