@@ -185,6 +185,19 @@ impl ClusterId {
     }
 }
 
+impl FromStr for ClusterId {
+    type Err = &'static str;
+
+    /// Rejects zero, which a Hello uses to accept any cluster.
+    fn from_str(text: &str) -> Result<ClusterId, &'static str> {
+        let is_well_formed = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        match u128::from_str_radix(text, 16) {
+            Ok(id) if is_well_formed && id != 0 => Ok(ClusterId(id.to_be_bytes())),
+            _ => Err("expected a cluster id of 32 hexadecimal digits, as in `lockstep status --json`"),
+        }
+    }
+}
+
 random!(
     /// A random 128-bit id, generated each time a data directory is formatted (`docs/design/membership.md`).
     Incarnation

@@ -30,7 +30,7 @@ use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
 use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, NodeId, Status, mutant};
 
-pub use self::address_book::AddressBook;
+pub use self::address_book::{AddressBook, ForeignNode};
 pub use self::dialer::Target;
 use self::dialer::{Dialer, DialerEvent};
 use self::handshake::HELLO_CORRELATION;

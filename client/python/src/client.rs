@@ -32,6 +32,7 @@ struct Tls {
 #[derive(FromPyObject)]
 struct Settings {
     endpoints: Vec<String>,
+    cluster_id: Option<String>,
     client_id: Option<String>,
     ttl: Duration,
     call_timeout: Duration,
@@ -75,6 +76,11 @@ impl Settings {
             credentials.load_token(token_file.as_deref())?;
         }
         let mut config = Config::new(self.endpoints);
+        if let Some(id) = self.cluster_id {
+            let id =
+                id.parse().map_err(|detail| invalid("parsing cluster_id or LOCKSTEP_CLUSTER_ID", detail))?;
+            config.cluster_id = Some(id);
+        }
         config.client_id = self.client_id.unwrap_or(config.client_id);
         config.ttl = self.ttl;
         config.call_timeout = self.call_timeout;

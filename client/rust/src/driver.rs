@@ -32,6 +32,7 @@ use crate::driver::state::{HoldState, LossNotifier, SessionState, SharedRoutes};
 use crate::error::Error;
 use crate::listener::Reporter;
 use crate::runtime::credentials::Credentials;
+use crate::runtime::foreign;
 use crate::runtime::host::{Connecting, Host};
 use crate::runtime::log::log;
 use crate::runtime::socket::{SocketEvent, Sockets};
@@ -380,6 +381,7 @@ impl Driver {
                         DEBUG, connection = connection.0, last_error = self.core.last_error();
                         "disconnecting from member"
                     );
+                    foreign::report(&self.book);
                     self.sockets.disconnect(connection);
                     self.disconnected = None;
                 }

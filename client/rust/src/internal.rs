@@ -2,8 +2,8 @@
 
 pub use lockstep_client_core::partition::MemberValue;
 
-pub use crate::api::config::is_endpoint;
+pub use crate::api::config::{cluster_id_from_env, is_endpoint};
 pub use crate::error::{abbreviate, describe_obstacle, format_label, format_left};
 pub use crate::runtime::host::{Connecting, Host, Transport, current_host};
-pub use crate::runtime::log;
 pub use crate::runtime::socket::{SocketEvent, Sockets};
+pub use crate::runtime::{foreign, log};

@@ -3,6 +3,7 @@
 pub(crate) mod blocking;
 pub mod clock;
 pub(crate) mod credentials;
+pub mod foreign;
 pub(crate) mod host;
 pub mod log;
 pub(crate) mod process;

@@ -35,7 +35,13 @@ impl Process {
     pub fn spawn(mut command: Command) -> Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.env_remove("LOCKSTEP_LOG");
-        let prefixes = ["LOCKSTEP_ENDPOINTS", "LOCKSTEP_TLS_", "LOCKSTEP_TOKEN_FILE", "LOCKSTEP_AUTH_TOKEN"];
+        let prefixes = [
+            "LOCKSTEP_ENDPOINTS",
+            "LOCKSTEP_CLUSTER_ID",
+            "LOCKSTEP_TLS_",
+            "LOCKSTEP_TOKEN_FILE",
+            "LOCKSTEP_AUTH_TOKEN",
+        ];
         for (name, _) in std::env::vars_os() {
             let is_inherited = command.get_envs().all(|(set, _)| set != name);
             if is_inherited && prefixes.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {

@@ -27,7 +27,7 @@ pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
 pub(crate) fn cells(endpoints: &[String]) -> anyhow::Result<u16> {
     // The client does its I/O on its own thread, so any executor can await it.
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-    Ok(runtime.block_on(cluster_at(endpoints, CONNECT_TIMEOUT, &credentials()))?.cells)
+    Ok(runtime.block_on(cluster_at(endpoints, None, CONNECT_TIMEOUT, &credentials()))?.cells)
 }
 
 /// The nodes that host a cluster's cells.

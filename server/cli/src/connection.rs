@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use lockstep_client::internal::is_endpoint;
+use lockstep_client::internal::{cluster_id_from_env, is_endpoint};
 use lockstep_client::{Credentials, TlsOptions};
 use lockstep_inspect::cluster::{Cluster, TIMEOUT_MIN};
 
-use crate::output::print_stderr;
+use crate::output::{print_foreign_nodes, print_stderr};
 
 /// Cluster connection options.
 #[derive(Args)]
 struct ClusterFlags {
-    /// Comma-separated cluster endpoints; the other members are discovered.
+    /// Comma-separated cluster endpoints; the other members are discovered. If LOCKSTEP_CLUSTER_ID is set,
+    /// nodes of other clusters are skipped.
     #[arg(
         long,
         global = true,
@@ -66,6 +67,11 @@ impl FromArgMatches for ClusterArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let flags = ClusterFlags::from_arg_matches(matches)?;
         let mut cluster = Cluster::new(flags.endpoints, flags.timeout, flags.credentials.0);
+        cluster.expected_id = cluster_id_from_env()
+            .map_err(|error| clap::Error::raw(ErrorKind::ValueValidation, format!("{error}\n")))?;
+        if cluster.expected_id.is_some() {
+            print_foreign_nodes();
+        }
         cluster.on_silence = Some(report_silence);
         Ok(ClusterArgs(cluster))
     }

@@ -4,13 +4,14 @@ use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) use lockstep_client::internal::format_label;
-use lockstep_client::internal::log;
+use lockstep_client::internal::{foreign, log};
 use lockstep_tls::secrets::redact;
 use lockstep_wire::{RequestId, SessionName};
 
 use crate::exit;
 
 static IS_STDERR_DEFERRED: AtomicBool = AtomicBool::new(false);
+static ARE_FOREIGN_NODES_PRINTED: AtomicBool = AtomicBool::new(false);
 
 /// Formats a client id with its principal.
 pub(crate) fn format_client(client_id: &str, principal: &str) -> String {
@@ -25,9 +26,17 @@ pub(crate) fn format_claimant(id: SessionName, acquire_id: RequestId) -> String 
 /// Prints a diagnostic, without any token or private key in the input that it quotes. Write errors are
 /// ignored so that they cannot interrupt cleanup.
 pub fn print_stderr(text: &str) {
-    let line = format!("lockstep: {}\n", redact(text));
-    let write = move || drop(std::io::stderr().write_all(line.as_bytes()));
+    let line = diagnostic(text);
+    let write = move || write_stderr(&line);
     if IS_STDERR_DEFERRED.load(Ordering::Relaxed) { log::defer(write) } else { write() }
+}
+
+fn diagnostic(text: &str) -> String {
+    format!("lockstep: {}\n", redact(text))
+}
+
+fn write_stderr(line: &str) {
+    _ = std::io::stderr().write_all(line.as_bytes());
 }
 
 /// Makes another thread write the diagnostics from now on, so that a full pipe delays no signal or release.
@@ -37,9 +46,15 @@ pub(crate) fn defer_stderr() {
     IS_STDERR_DEFERRED.store(log::start(), Ordering::Relaxed);
 }
 
+/// Prints a deferred diagnostic for each node of another cluster that the client skips from now on.
+pub(crate) fn print_foreign_nodes() {
+    foreign::set_output(|text| write_stderr(&diagnostic(text)));
+    ARE_FOREIGN_NODES_PRINTED.store(true, Ordering::Relaxed);
+}
+
 /// Waits briefly for the deferred diagnostics. Call this before the process ends.
 pub(crate) fn flush_stderr() {
-    if IS_STDERR_DEFERRED.load(Ordering::Relaxed) {
+    if IS_STDERR_DEFERRED.load(Ordering::Relaxed) || ARE_FOREIGN_NODES_PRINTED.load(Ordering::Relaxed) {
         log::flush();
     }
 }

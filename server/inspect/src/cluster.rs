@@ -27,6 +27,8 @@ pub struct Cluster {
     pub timeout: Duration,
     /// Encryption and authentication.
     pub credentials: Credentials,
+    /// The cluster that the user has asked for. Discovery and clients skip the nodes of any other.
+    pub expected_id: Option<ClusterId>,
     /// Cluster id, set by discovery. Later queries are restricted to this cluster.
     pub id: ClusterId,
     /// Number of cells, set by discovery.
@@ -52,20 +54,24 @@ impl Cluster {
     ///
     /// Fails if no endpoint responds, or cell `only` does not exist.
     pub async fn discover(&mut self, only: Option<u16>) -> Result<Vec<CellId>, Error> {
-        let info = self.contact(cluster_at(&self.endpoints, self.timeout, &self.credentials)).await?;
+        let request = cluster_at(&self.endpoints, self.expected_id, self.timeout, &self.credentials);
+        let info = self.contact(request).await?;
         self.id = info.cluster;
         self.cells = info.cells;
         select_cells(self.cells, only)
     }
 
-    /// Discovers the cluster and returns the selected cells. Queries every endpoint, because a stale one may
-    /// now belong to another cluster. Used before changes and backups.
+    /// Discovers the cluster and returns the selected cells. Unless a cluster is expected, queries every
+    /// endpoint, because a stale one may now belong to another cluster. Used before changes and backups.
     ///
     /// # Errors
     ///
     /// Fails if no endpoint responds, the endpoints span several clusters, or cell `only` does not exist.
     pub async fn discover_unique(&mut self, only: Option<u16>) -> Result<Vec<CellId>, Error> {
         let cells = self.discover(only).await?;
+        if self.expected_id.is_some() {
+            return Ok(cells);
+        }
         match self.describe_stranger(SHORT_TIMEOUT).await {
             None => Ok(cells),
             Some(stranger) => Err(Error::Invalid {
@@ -132,6 +138,7 @@ impl Cluster {
 
     fn config(&self) -> Config {
         let mut config = Config::new(self.endpoints.iter());
+        config.cluster_id = self.expected_id;
         config.call_timeout = self.timeout;
         config.credentials = self.credentials.clone();
         config

@@ -328,7 +328,7 @@ pub(crate) fn unreachable_leader(members: &StatusReplies) -> Option<String> {
 /// Adds the likely cause to an `Unavailable` error by querying the members of the cell that owns `name`.
 pub async fn diagnose(cluster: &Cluster, name: &str, error: Error) -> Error {
     let Error::Unavailable { operation, last_error } = error else { return error };
-    let info = cluster_at(&cluster.endpoints, SHORT_TIMEOUT, &cluster.credentials).await;
+    let info = cluster_at(&cluster.endpoints, cluster.expected_id, SHORT_TIMEOUT, &cluster.credentials).await;
     let owning_cell = info.ok().and_then(|info| Some(Name::parse(name).ok()?.cell(info.cells)));
     let error = Error::Unavailable { operation, last_error };
     match owning_cell {

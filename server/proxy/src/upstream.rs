@@ -17,7 +17,7 @@ use lockstep_relay::{
     Acquired, Caller, Checked, Closed, Cursor, Delivery, Error, LeaseKey, LeaseRelease, LeaseRenewal,
     LockPage, LockRequest, Opened, Operation, Relay, RelayConfig, Renewed, Response, SessionHandle, Stats,
 };
-use lockstep_wire::{FencingToken, Nonce, RequestId, SessionName, Status};
+use lockstep_wire::{ClusterId, FencingToken, Nonce, RequestId, SessionName, Status};
 use tokio::sync::{mpsc, oneshot};
 
 use self::driver::{Command, Driver, Sink, Ticket, lock};
@@ -28,6 +28,8 @@ pub use self::driver::{Pending, WatchStream};
 pub struct UpstreamConfig {
     /// Member addresses as `host:port`. One reachable member is enough to discover the rest.
     pub endpoints: Vec<String>,
+    /// The cluster to serve. If `None`, the proxy serves the first one that responds.
+    pub cluster: Option<ClusterId>,
     /// Enables TLS. The certificate must have the proxy or the node role.
     pub tls: Option<Tls>,
     /// Minimum time between a cell's keep-alive batches.
@@ -48,6 +50,7 @@ impl UpstreamConfig {
         let defaults = RelayConfig::new(Vec::new(), 0);
         UpstreamConfig {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
+            cluster: None,
             tls: None,
             keep_alive_interval: Duration::from_millis(defaults.keep_alive_interval_ms),
             poll_timeout: Duration::from_millis(defaults.poll_timeout_ms),
@@ -97,6 +100,7 @@ impl Upstream {
     fn start_on(host: Arc<dyn Host>, config: UpstreamConfig, seed: u64) -> Upstream {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let core = Relay::new(RelayConfig {
+            cluster: config.cluster,
             keep_alive_interval_ms: ms(config.keep_alive_interval),
             poll_timeout_ms: ms(config.poll_timeout),
             call_timeout_ms: ms(config.call_timeout),

@@ -29,7 +29,7 @@ use lockstep_wire::limit::PRINCIPAL_BYTES_MAX;
 use lockstep_wire::list::{List, ListTarget};
 use lockstep_wire::proxy::Proxied;
 use lockstep_wire::request::Request;
-use lockstep_wire::{CellId, Correlation, Nonce, Status, routing_name};
+use lockstep_wire::{CellId, ClusterId, Correlation, Nonce, Status, routing_name};
 use smallvec::smallvec;
 
 pub use self::identity::{Caller, Credentials, Cursor, PageToken, SessionHandle};
@@ -60,6 +60,8 @@ const KEEP_ALIVES: usize = 1;
 pub struct RelayConfig {
     /// At least one member address as `host:port`.
     pub endpoints: Vec<String>,
+    /// The cluster to serve. If `None`, the proxy serves the first one that responds.
+    pub cluster: Option<ClusterId>,
     /// Seed for jitter. Should differ between proxies.
     pub seed: u64,
     /// See [`ClientConfig::silence_timeout_ms`]. A proxy serves sessions of any TTL, so its default is
@@ -82,6 +84,7 @@ impl RelayConfig {
     pub fn new(endpoints: Vec<String>, seed: u64) -> RelayConfig {
         RelayConfig {
             endpoints,
+            cluster: None,
             seed,
             silence_timeout_ms: 1_000,
             keep_alive_interval_ms: 100,
@@ -600,6 +603,7 @@ impl Call {
 fn link_config(config: &RelayConfig, book: &AddressBook, cell: CellId) -> ClientConfig {
     ClientConfig {
         book: book.clone(),
+        cluster: config.cluster.unwrap_or_default(),
         is_proxy: true,
         prefer_leader: true,
         silence_timeout_ms: config.silence_timeout_ms,

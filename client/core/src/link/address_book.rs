@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, ClusterId};
 
 /// Addresses to remember in addition to the current members of all cells.
 const OTHERS_MAX: usize = 32;
@@ -22,6 +22,19 @@ struct Book {
     addresses: Vec<String>,
     /// Those of `addresses` that a member has ever advertised.
     advertised: BTreeSet<String>,
+    /// The nodes of other clusters that the driver has yet to report, by address.
+    foreign: BTreeMap<String, ForeignNode>,
+}
+
+/// A node that a link has skipped, because it belongs to another cluster.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ForeignNode {
+    /// The address that was dialed.
+    pub address: String,
+    /// The node's cluster.
+    pub found: ClusterId,
+    /// The link's cluster.
+    pub expected: ClusterId,
 }
 
 impl AddressBook {
@@ -57,7 +70,7 @@ impl AddressBook {
         }
         list.sort_unstable();
         list.dedup();
-        let Book { members, addresses, advertised } = &mut *self.lock();
+        let Book { members, addresses, advertised, foreign } = &mut *self.lock();
         for member in &list {
             if !addresses.contains(member) {
                 // The first address belongs to a node that is known to be up.
@@ -73,6 +86,17 @@ impl AddressBook {
             is_member || others <= OTHERS_MAX
         });
         advertised.retain(|address| addresses.contains(address));
+        foreign.retain(|address, _| addresses.contains(address));
+    }
+
+    pub(super) fn on_foreign_node(&self, node: ForeignNode) {
+        self.lock().foreign.insert(node.address.clone(), node);
+    }
+
+    /// Returns a node that a link has skipped since the last call. The link also closes that connection, so a
+    /// driver only needs to ask after an [`Action::Disconnect`](crate::Action::Disconnect).
+    pub fn poll_foreign_node(&self) -> Option<ForeignNode> {
+        self.lock().foreign.pop_first().map(|(_, node)| node)
     }
 
     /// Records that a node of the expected cluster has answered at `address`.

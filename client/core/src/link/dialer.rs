@@ -152,6 +152,8 @@ pub(super) struct Dialer {
     state: State,
     search: Search,
     candidates: Candidates,
+    /// The book that the driver reads. A pinned link finds its candidates in a private one.
+    shared_book: AddressBook,
     history: History,
     attempts: OpenAttempts,
 }
@@ -164,6 +166,7 @@ impl Dialer {
             target,
             handshake: Handshake::new(config, known),
             candidates: Candidates::new(config, book, &mut rng),
+            shared_book: config.book.clone(),
             budget: Budget::new(&mut rng),
             is_reserve_used: false,
             pacing: Pacing::new(rng, config.silence_timeout_ms.max(1)),

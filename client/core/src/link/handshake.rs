@@ -6,6 +6,7 @@ use lockstep_wire::policy::BearerToken;
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::{CellId, ClusterId, Correlation, Lineage, NamespaceHash, Status};
 
+use super::address_book::ForeignNode;
 use super::known_cell::KnownCell;
 use crate::config::ClientConfig;
 use crate::shared_token::SharedToken;
@@ -96,6 +97,13 @@ impl Handshake {
                 known.epoch
             )
         })
+    }
+
+    /// Describes the node at `address` if its reply names another cluster than the expected one.
+    pub(super) fn foreign_node(&self, address: &str, reply: &HelloReply<'_>) -> Option<ForeignNode> {
+        let expected = self.cluster;
+        let is_foreign = expected != ClusterId::default() && expected != reply.cluster;
+        is_foreign.then(|| ForeignNode { address: address.to_owned(), found: reply.cluster, expected })
     }
 
     /// Checks the node's cluster and lineage, and adopts them if they are the first or newer.

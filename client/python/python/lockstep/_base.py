@@ -117,6 +117,7 @@ class LockOptions(TypedDict, total=False):
 @dataclass(frozen=True)
 class Settings:
     endpoints: list[str]
+    cluster_id: str | None
     client_id: str | None
     ttl: timedelta
     call_timeout: timedelta
@@ -148,6 +149,7 @@ class BaseClient:
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
+        cluster_id: str | None = None,
         client_id: str | None = None,
         ttl: Duration = 10,
         call_timeout: Duration = 10,
@@ -163,6 +165,8 @@ class BaseClient:
         Args:
             endpoints: Members as `host:port`, in a list or comma-separated. One is enough to find the rest.
                 The default is `LOCKSTEP_ENDPOINTS`. If that is unset, the first use fails.
+            cluster_id: The cluster to use. Nodes of other clusters are skipped. The default is
+                `LOCKSTEP_CLUSTER_ID`. If that is unset, the client uses the first cluster that responds.
             client_id: The name shown on this client's holds. The default is `<hostname>/<pid>`.
             ttl: How long locks survive without a keep-alive, from 1 to 60 s.
             call_timeout: Limits each call, apart from the time in a wait queue.
@@ -182,8 +186,11 @@ class BaseClient:
             raise InvalidRequestError(_NO_ENDPOINTS)
         if isinstance(endpoints, str):
             endpoints = [endpoint.strip() for endpoint in endpoints.split(",")]
+        if cluster_id is None and trust_env:
+            cluster_id = os.environ.get("LOCKSTEP_CLUSTER_ID") or None
         self._settings = Settings(
             endpoints=list(endpoints),
+            cluster_id=cluster_id,
             client_id=client_id,
             ttl=duration(ttl, "ttl"),
             call_timeout=duration(call_timeout, "call_timeout"),
@@ -247,7 +254,13 @@ class BaseClient:
         """
         self._is_redirected = True
         self._settings = replace(
-            self._settings, endpoints=endpoints, tls=None, token=None, token_file=None, trust_env=False
+            self._settings,
+            endpoints=endpoints,
+            cluster_id=None,
+            tls=None,
+            token=None,
+            token_file=None,
+            trust_env=False,
         )
         previous = self._current
         self._forget_holds()

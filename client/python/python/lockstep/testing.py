@@ -27,7 +27,7 @@ from ._wait import block
 __all__ = ["Server", "lockstep_async_client", "lockstep_client", "lockstep_server"]
 
 _START_TIMEOUT = 60
-_CREDENTIALS = ("LOCKSTEP_TLS_", "LOCKSTEP_TOKEN_FILE", "LOCKSTEP_AUTH_TOKEN")
+_CLUSTER_VARIABLES = ("LOCKSTEP_CLUSTER_ID", "LOCKSTEP_TLS_", "LOCKSTEP_TOKEN_FILE", "LOCKSTEP_AUTH_TOKEN")
 _NOTIFY_TIMEOUT = 10
 
 # The endpoints of the servers that are running.
@@ -77,7 +77,7 @@ class Server:
 
     @contextlib.contextmanager
     def capture(self) -> Iterator[None]:
-        """Redirect this process's clients to this server, whatever their endpoints and credentials.
+        """Redirect this process's clients to this server, whatever cluster they are configured for.
 
         This covers existing and new clients, except those of another `Server`. After the block, they raise
         `ClosedError` until the next capture. Subprocesses find the server in `LOCKSTEP_ENDPOINTS`.
@@ -85,7 +85,7 @@ class Server:
         if BaseClient._on_create:
             raise RuntimeError("another server is capturing the clients; end that capture first")
         with pytest.MonkeyPatch.context() as patch:
-            for name in [name for name in os.environ if name.startswith(_CREDENTIALS)]:
+            for name in [name for name in os.environ if name.startswith(_CLUSTER_VARIABLES)]:
                 patch.delenv(name)
             patch.setenv("LOCKSTEP_ENDPOINTS", self.endpoints)
             patch.setattr(BaseClient, "_on_create", self._capture)

@@ -95,7 +95,8 @@ pub async fn change_members(
 }
 
 /// Queries the endpoints, with staggered starts, and returns the first response: the cluster id, the cell
-/// count, the node's own cells, and the members of a cell that has accepted the credentials.
+/// count, the node's own cells, and the members of a cell that has accepted the credentials. If `cluster` is set,
+/// the nodes of other clusters are skipped.
 ///
 /// # Errors
 ///
@@ -103,10 +104,11 @@ pub async fn change_members(
 /// counts as unavailable, unless it rejects the credentials.
 pub async fn cluster_at(
     endpoints: &[String],
+    cluster: Option<ClusterId>,
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<NodeInfo, Error> {
-    let finder = Finder { host: &system()?, timeout, credentials };
+    let finder = Finder { host: &system()?, timeout, cluster, credentials };
     let drivers = finder.start(endpoints, None)?;
     match finder.discover(endpoints, &drivers).await {
         Ok((_, node)) => Ok(node),

@@ -186,8 +186,8 @@ impl Client {
             (None, _) => {}
         }
         let mut endpoints = self.0.config.endpoints.clone();
-        let Config { call_timeout, credentials, .. } = &self.0.config;
-        let finder = Finder { host: self.host(), timeout: *call_timeout, credentials };
+        let Config { call_timeout, cluster_id, credentials, .. } = &self.0.config;
+        let finder = Finder { host: self.host(), timeout: *call_timeout, cluster: *cluster_id, credentials };
         let mut drivers = self.0.discovery_drivers.borrow().clone();
         if drivers.is_empty() {
             drivers = finder.start(&endpoints, self.first_namespace())?;

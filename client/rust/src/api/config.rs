@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockstep_client_core::truncate_utf8;
+use lockstep_wire::ClusterId;
 use lockstep_wire::limit::{CLIENT_ID_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use lockstep_wire::policy::BearerToken;
 
@@ -12,6 +13,7 @@ use crate::listener::Listener;
 use crate::runtime::credentials::Credentials;
 
 const ENDPOINTS_VAR: &str = "LOCKSTEP_ENDPOINTS";
+const CLUSTER_ID_VAR: &str = "LOCKSTEP_CLUSTER_ID";
 
 /// Client configuration. Start from [`Config::new`] or [`Config::from_env`], and assign the fields to change.
 #[derive(Clone, Debug)]
@@ -19,6 +21,9 @@ const ENDPOINTS_VAR: &str = "LOCKSTEP_ENDPOINTS";
 pub struct Config {
     /// Addresses of members or of a TCP load balancer, as `host:port`. One reachable member is enough.
     pub endpoints: Vec<String>,
+    /// The cluster to use. The client skips a node of another cluster, and logs a warning. If this is `None`,
+    /// the client uses the first cluster that responds, so a stale endpoint can give a lock a second holder.
+    pub cluster_id: Option<ClusterId>,
     /// Human-readable name shown on this client's holds.
     pub client_id: String,
     /// TTL of the shared sessions: how long the cell keeps them without a keep-alive.
@@ -45,6 +50,7 @@ impl Config {
         truncate_utf8(&mut client_id, CLIENT_ID_BYTES_MAX);
         Config {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
+            cluster_id: None,
             client_id,
             ttl: Duration::from_secs(10),
             call_timeout: Duration::from_secs(10),
@@ -55,11 +61,12 @@ impl Config {
         }
     }
 
-    /// Reads comma-separated endpoints from `LOCKSTEP_ENDPOINTS`, and [`Credentials::from_env`].
+    /// Reads comma-separated endpoints from `LOCKSTEP_ENDPOINTS`, the optional [`Config::cluster_id`] from
+    /// `LOCKSTEP_CLUSTER_ID`, and [`Credentials::from_env`].
     ///
     /// # Errors
     ///
-    /// Fails if the variable is unset or not valid Unicode, or the credentials are invalid.
+    /// Fails if `LOCKSTEP_ENDPOINTS` is unset or not valid Unicode, or another variable is invalid.
     pub fn from_env() -> Result<Config, Error> {
         let endpoints = std::env::var(ENDPOINTS_VAR).map_err(|_| Error::Invalid {
             operation: "connecting".to_owned(),
@@ -67,7 +74,11 @@ impl Config {
                 "{ENDPOINTS_VAR} is not set; set it to member addresses such as db1:7400,db2:7400"
             ),
         })?;
-        Ok(Config { credentials: Credentials::from_env()?, ..Config::from(&*endpoints) })
+        Ok(Config {
+            cluster_id: cluster_id_from_env()?,
+            credentials: Credentials::from_env()?,
+            ..Config::from(&*endpoints)
+        })
     }
 
     pub(crate) fn validate(&self) -> Result<(), Error> {
@@ -111,6 +122,22 @@ impl From<String> for Config {
     fn from(endpoints: String) -> Config {
         Config::from(&*endpoints)
     }
+}
+
+/// Reads `LOCKSTEP_CLUSTER_ID`. Returns `None` if it is unset or empty.
+///
+/// # Errors
+///
+/// Fails if it is not a cluster id. The error omits the value, which may be a misplaced secret.
+pub fn cluster_id_from_env() -> Result<Option<ClusterId>, Error> {
+    let Some(value) = std::env::var_os(CLUSTER_ID_VAR).filter(|value| !value.is_empty()) else {
+        return Ok(None);
+    };
+    let id = value.to_string_lossy().parse().map_err(|detail: &str| Error::Invalid {
+        operation: format!("reading {CLUSTER_ID_VAR}"),
+        detail: detail.to_owned(),
+    })?;
+    Ok(Some(id))
 }
 
 /// Returns whether `text` has the form `host:port`. Does not resolve or connect.

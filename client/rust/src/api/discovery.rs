@@ -41,6 +41,8 @@ pub(crate) struct Finder<'a> {
     pub(crate) host: &'a Arc<dyn Host>,
     /// The timeout of the whole discovery.
     pub(crate) timeout: Duration,
+    /// The cluster to find, or `None` for any.
+    pub(crate) cluster: Option<ClusterId>,
     pub(crate) credentials: &'a Credentials,
 }
 
@@ -52,7 +54,7 @@ impl Finder<'_> {
         endpoints: &[String],
         namespace: Option<NamespaceHash>,
     ) -> Result<Vec<Handle>, Error> {
-        self.start_for(endpoints, ClusterId::default(), FIRST_CELL, namespace)
+        self.start_for(endpoints, self.cluster.unwrap_or_default(), FIRST_CELL, namespace)
     }
 
     fn start_for(

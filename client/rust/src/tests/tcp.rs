@@ -227,7 +227,7 @@ async fn failed_discovery_reports_every_endpoint() {
     let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let endpoints = listeners.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
     let result =
-        admin::cluster_at(&endpoints, Duration::from_millis(50), &crate::Credentials::default()).await;
+        admin::cluster_at(&endpoints, None, Duration::from_millis(50), &crate::Credentials::default()).await;
     let Err(Error::Unavailable { last_error, .. }) = result else { panic!("{result:?}") };
     assert!(endpoints.iter().all(|endpoint| last_error.contains(endpoint)), "{last_error}");
 }

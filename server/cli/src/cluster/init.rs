@@ -71,6 +71,8 @@ struct Observed {
 pub(crate) async fn run(
     InitArgs { ignore_backups, ignore_peers, mut cluster }: InitArgs,
 ) -> Result<u8, Error> {
+    // A new cluster has no id yet, and an existing one must be noticed whatever its id.
+    cluster.expected_id = None;
     let deadline = Instant::now() + cluster.timeout;
     let mut layout = None::<Layout>;
     let mut is_new = false;

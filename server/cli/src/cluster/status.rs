@@ -34,7 +34,7 @@ pub(crate) async fn run(mut args: StatusArgs) -> Result<u8, Error> {
     let all = query_cells(&cells, query).await;
     if args.json {
         let cells: Vec<Value> = all.iter().map(|(cell, members)| as_json(*cell, members)).collect();
-        print(&json!({ "cells": cells }).to_string());
+        print(&json!({ "cluster": args.cluster.id.to_string(), "cells": cells }).to_string());
     } else {
         let texts = all.iter().map(|(cell, members)| describe(*cell, members, is_brief));
         let statuses = all.iter().flat_map(|(_, members)| members.values().flatten());

@@ -392,7 +392,8 @@ async fn acquire(args: &LockArgs, name: &str, client: &Client, wait: &mut Wait) 
 
 /// A client that has connected before treats refused credentials as an outage, so this asks as a new one.
 async fn are_credentials_refused(cluster: &ClusterArgs) -> bool {
-    let reply = cluster_at(&cluster.endpoints, PROBE_TIMEOUT, &cluster.credentials).await;
+    let reply =
+        cluster_at(&cluster.endpoints, cluster.expected_id, PROBE_TIMEOUT, &cluster.credentials).await;
     matches!(reply, Err(Error::Rejected { status: Status::Unauthenticated, .. }))
 }
 

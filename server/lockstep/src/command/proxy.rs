@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use lockstep_cli::{parse_endpoint, print};
+use lockstep_client::internal::cluster_id_from_env;
 use lockstep_node::{NodeError, resolve_listen_address};
+use lockstep_proxy::upstream::UpstreamConfig;
 use lockstep_proxy::{Config, Memory, Proxy};
 use lockstep_tls::{ClientOptions, ServerOptions, ServerTls};
 
@@ -24,7 +26,7 @@ pub(crate) struct ProxyArgs {
     /// Address for gRPC, HTTP, metrics and probes
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7410", value_parser = parse_listen)]
     listen: String,
-    /// Comma-separated cluster endpoints
+    /// Comma-separated cluster endpoints. If LOCKSTEP_CLUSTER_ID is set, nodes of other clusters are skipped
     #[arg(long, env = "LOCKSTEP_ENDPOINTS", value_name = "HOST:PORT,...", default_value = "127.0.0.1:7400")]
     #[arg(global = true, value_delimiter = ',', value_parser = parse_endpoint)]
     endpoints: Vec<String>,
@@ -82,6 +84,7 @@ pub(crate) fn run(arguments: &ProxyArgs) -> u8 {
 fn serve(arguments: &ProxyArgs) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
+    let cluster = cluster_id_from_env()?;
     let address = resolve_listen_address(&arguments.listen)?;
     let upstream_tls = arguments.tls.clone().load().map_err(NodeError::from)?;
     // Loaded even for a plaintext listener, to check the certificate's role.
@@ -105,6 +108,7 @@ fn serve(arguments: &ProxyArgs) -> Result<()> {
         Some(arguments.memory_mib),
     );
     let config = Config {
+        upstream: UpstreamConfig { cluster, ..defaults.upstream },
         tls,
         connections_max: arguments.max_connections.map_or(defaults.connections_max, |count| count as usize),
         threads: arguments.threads,

@@ -87,11 +87,14 @@ pub(crate) fn embedded(settings: &ServeConfig) -> Result<Option<Config>, NodeErr
     }))
 }
 
-/// Starts a proxy that shares the node's certificate and deny-list.
+/// Starts a proxy that shares the node's cluster id, certificate and deny-list. The id matters because a
+/// configured member may have been replaced, and its address given to another cluster.
 ///
 /// See [`Proxy::start`].
 pub(crate) fn embed(node: &Node, listener: TcpListener, config: Config) -> io::Result<Proxy> {
-    Proxy::start(listener, Config { tls: node.status_handle().ingress.watch_tls(), ..config })
+    let handle = node.status_handle();
+    let upstream = UpstreamConfig { cluster: Some(handle.cluster), ..config.upstream };
+    Proxy::start(listener, Config { upstream, tls: handle.ingress.watch_tls(), ..config })
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ mod messages;
 mod multi_lock;
 mod namespaces;
 mod old_nodes;
+mod other_cluster;
 mod partial_restore;
 mod partitions;
 mod pause;

@@ -19,7 +19,6 @@ pub(crate) fn http_request(address: SocketAddr, head: &str) -> (u16, String) {
 }
 
 /// Like [`http_get`], with a JSON body.
-#[allow(dead_code, reason = "only the stress tests use it")]
 pub(crate) fn http_post(address: SocketAddr, path: &str, body: &str) -> (u16, String) {
     let headers =
         format!("Host: {address}\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());

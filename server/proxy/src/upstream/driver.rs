@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use futures_util::Stream;
 use lockstep_client::Credentials;
-use lockstep_client::internal::{Host, SocketEvent, Sockets};
+use lockstep_client::internal::{Host, SocketEvent, Sockets, foreign};
 use lockstep_client_core::{Action, CallId, ConnectionId, IdMap, Time};
 use lockstep_relay::{Caller, Delivery, Error, Operation, Relay, Response, Stats, WatchUpdate};
 use tokio::sync::{mpsc, oneshot};
@@ -247,7 +247,10 @@ impl Driver {
                     self.sockets.connect(connection, self.host.connect(endpoint, &self.credentials));
                 }
                 Action::Send { connection, bytes } => self.sockets.send(connection, &bytes),
-                Action::Disconnect { connection } => self.sockets.disconnect(connection),
+                Action::Disconnect { connection } => {
+                    foreign::report(self.core.address_book());
+                    self.sockets.disconnect(connection);
+                }
             }
         }
         self.report(now);

@@ -134,6 +134,9 @@ impl Dialer {
             Err(Stranger::Anonymous) => self.history.on_miss(address, None),
             Err(Stranger::Foreign(reason)) => {
                 self.history.on_miss(address, Some((reply.cluster, reply.node)));
+                if let Some(node) = self.handshake.foreign_node(address, reply) {
+                    self.shared_book.on_foreign_node(node);
+                }
                 return Err(reason);
             }
         }

@@ -78,7 +78,7 @@ pub(crate) async fn check_skipped_ids<'a>(
         }
         checked.push(member.incarnation);
         let address = std::slice::from_ref(&member.client_address);
-        let hosted = match cluster_at(address, SETTLE_TIME, &cluster.credentials).await {
+        let hosted = match cluster_at(address, Some(cluster.id), SETTLE_TIME, &cluster.credentials).await {
             Ok(info) if info.node == member.node => info.hosted,
             // A node that does not respond presumably hosts the cells of its group.
             Ok(_) | Err(_) => survey.group_of(CellSet::of(other)),

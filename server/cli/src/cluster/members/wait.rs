@@ -89,7 +89,7 @@ async fn until_listed(
             survey.views().filter(|it| cells.contains(it.cell)).find_map(|it| it.member(node))
         {
             let address = std::slice::from_ref(&member.client_address);
-            let info = cluster_at(address, status::SETTLE_TIME, &cluster.credentials).await;
+            let info = cluster_at(address, Some(cluster.id), status::SETTLE_TIME, &cluster.credentials).await;
             let hosted = info.ok().filter(|info| info.node == node).map(|info| info.hosted);
             return Ok(Listed { node, cells: cells.union(hosted.unwrap_or_default()) });
         }
