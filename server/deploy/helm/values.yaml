@@ -139,6 +139,9 @@ node:
 proxy:
   # 0 removes the gRPC and HTTP API.
   replicas: 2
+  # The id of this release's cluster, once it is initialized. The proxies then skip a pod of another cluster that has
+  # taken over a node's address.
+  clusterId: ""
   # More arguments for `lockstep proxy`.
   args: []
   # The memory budget is two thirds of the request.

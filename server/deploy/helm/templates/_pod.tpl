@@ -7,6 +7,7 @@ The common parts of the workloads. Each helper takes a dict:
   keep       whether running nodes need the object, so that no rollback, revert or uninstall may delete it
   settings   a group, or the values under `node`, `proxy` or `roll`
   endpoints  LOCKSTEP_ENDPOINTS
+  clusterId  LOCKSTEP_CLUSTER_ID, if any
 */}}
 
 {{- define "lockstep.selector" -}}
@@ -104,6 +105,10 @@ imagePullPolicy: {{ $image.pullPolicy }}
 env:
   - name: LOCKSTEP_ENDPOINTS
     value: {{ quote .endpoints }}
+  {{- with .clusterId }}
+  - name: LOCKSTEP_CLUSTER_ID
+    value: {{ quote . }}
+  {{- end }}
   {{- if .group }}
   - name: CLUSTER_IDENTITY
     valueFrom:

@@ -1,6 +1,6 @@
 {{- if .Values.proxy.replicas }}
 {{- $endpoints := printf "%s:7400,%s:7400" (include "lockstep.clientHost" .) (include "lockstep.nodesHost" .) }}
-{{- $proxy := dict "root" . "component" "proxy" "suffix" "proxy" "settings" .Values.proxy "endpoints" $endpoints }}
+{{- $proxy := dict "root" . "component" "proxy" "suffix" "proxy" "settings" .Values.proxy "endpoints" $endpoints "clusterId" .Values.proxy.clusterId }}
 {{- $memoryMib := include "lockstep.memoryMib" .Values.proxy.resources | int }}
 {{- if lt $memoryMib 128 }}{{ fail "a proxy needs at least 128Mi of memory; raise its resources" }}{{ end -}}
 apiVersion: v1

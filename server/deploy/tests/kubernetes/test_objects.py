@@ -77,6 +77,7 @@ def check_values():
         ("node.resources.requests.memory=512Mi", "at least 916Mi"),
         ("node.resources.requests.memory=2GB", "cannot read"),
         ("node.resources.requests=null", "needs a memory request"),
+        ("proxy.clusterId=production", "clusterId"),
         ("proxy.resources.requests.memory=64Mi", "at least 128Mi"),
     ]:
         assert error in run(f"helm template x {CHART} --set insecure=true --set '{values}'", 1), values
@@ -88,6 +89,7 @@ def check_values():
         ("node.shards=null", "cell_memory_mib = 20"),
         ("cellMemoryMib=300", "cell_memory_mib = 300"),
         ("proxy.resources.requests=null,proxy.resources.limits.memory=1G", "--memory-mib=635"),
+        (f"proxy.clusterId={'a' * 32}", 'LOCKSTEP_CLUSTER_ID\n              value: "' + "a" * 32 + '"'),
     ]:
         assert f"{line}\n" in run(f"helm template x {CHART} --set 'insecure=true,{values}'"), values
     print("ok: the chart rejects invalid values, and derives the memory limits")
