@@ -142,6 +142,8 @@ impl<S: Copy + Debug> Shard<S> {
             }
             Accepted::Peer { node, incarnation } => Stage::Peer { node, incarnation },
             Accepted::Exchange => {
+                // A restored cell may have bootstrapped since the last refresh.
+                self.exchanges.publish_locations(self.cells.replicas(), host);
                 self.exchanges.on_accepted(id, self.now);
                 Stage::Exchange
             }

@@ -226,3 +226,14 @@ fn rejected_link_starts_one_exchange_per_attempt_but_none_with_another_cluster()
         assert!(dials.links >= 20 && dials.exchanges == 0, "{other}: {dials:?}");
     }
 }
+
+/// A restored node would otherwise adopt an old node's directory for up to a second, and pass it on.
+#[test]
+fn accepted_exchange_sees_a_cell_that_has_bootstrapped_since_the_last_refresh() {
+    let mut harness = Harness::unstarted(1);
+    (0..90).for_each(|_| harness.advance(10));
+    assert!(harness.shard.cells()[&CellId(0)].epoch().is_some());
+    assert!(harness.host.directory.members(CellId(0)).is_empty());
+    open_exchange(&mut harness);
+    assert_eq!(harness.host.directory.members(CellId(0)).len(), 1);
+}
