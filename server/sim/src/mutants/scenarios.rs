@@ -3,7 +3,7 @@
 //! The world's oracles do all the checking. A scenario that misses its timing still passes.
 
 use lockstep_core::table::Durations;
-use lockstep_wire::CellId;
+use lockstep_wire::{CellId, CellSet};
 
 use crate::oracle::Verdict;
 use crate::world::World;
@@ -27,7 +27,10 @@ fn links(pairs: &[(usize, usize)]) -> Cuts {
 }
 
 /// Runs until `condition` holds. Returns `false` on timeout.
-fn wait_for(world: &mut World, condition: impl Fn(&World) -> bool) -> Result<bool, crate::oracle::Violation> {
+fn wait_for(
+    world: &mut World,
+    condition: impl Fn(&mut World) -> bool,
+) -> Result<bool, crate::oracle::Violation> {
     for _ in 0..POLLS_MAX {
         if condition(world) {
             return Ok(true);
@@ -303,5 +306,24 @@ pub(super) fn failovers_in_idle_grace_period(mut plan: Plan) -> Verdict {
         world.inject(&Fault::Kill(leader));
         world.inject(&Fault::Start(leader));
     }
+    world.check_liveness()
+}
+
+/// The cluster is restored at the address of one member. The other two keep their leader behind a partition,
+/// which then heals.
+pub(super) fn old_majority_returns(mut plan: Plan) -> Verdict {
+    plan.spares = 3;
+    plan.faults.cell_moves = true;
+    plan.operator_gap_mean = 100 * MS;
+    let mut world = World::new(plan, Trace::silent());
+    world.run_for(4_000 * MS)?;
+    world.inject(&Fault::Snapshot(2));
+    world.run_for(1_000 * MS)?;
+    // A restore uses the initial members' addresses, so a move must first replace two of them.
+    world.move_cells(CellSet::of(CELL), 3);
+    if !wait_for(&mut world, |world| world.membership(CELL).0 == [2, 3, 4])? {
+        return world.check_liveness();
+    }
+    world.inject(&Fault::Restore { node: 2, is_older: false });
     world.check_liveness()
 }

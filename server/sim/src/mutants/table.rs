@@ -241,7 +241,8 @@ pub const TABLE: &[Case] = &[
         .with_first_seed(3),
     without_model(Mutant::ReleaseSentAsCancel, promise::MIN_HOLD, Trial::Random, 600).with_first_seed(3),
     without_model(Mutant::DeadlineIgnoresMaxHold, promise::MAX_HOLD, Trial::Random, 600).with_first_seed(3),
-    product(Mutant::RejectedLinkStartsNoExchange, Trial::Plan(plans::cell_moves_and_restores), 200),
+    product(Mutant::RejectedLinkStartsNoExchange, Trial::Scenario(scenarios::old_majority_returns), 20)
+        .with_first_seed(2),
     product(Mutant::StreamKeepsTrunkSocket, Trial::Random, 600).with_first_seed(9),
     product(Mutant::SkippedSocketUnreported, Trial::Random, 600).with_first_seed(9),
     driver(Defect::MoveSkipsId, Trial::Plan(plans::cell_moves), 30),

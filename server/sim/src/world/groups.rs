@@ -88,14 +88,14 @@ impl World {
     pub(super) fn operate_groups(&mut self) {
         // Without a nemesis, a scenario starts the moves.
         let is_random = self.plan.faults.gap_mean.is_some() && !self.faults_stopped;
+        if is_random && self.is_moving_cells() {
+            self.disturb_promotions();
+        }
         match self.groups.current.take() {
             Some(current) => self.groups.current = self.continue_move(current, is_random),
             None if self.faults_stopped => return,
             None if is_random => self.draw_move(),
             None => {}
-        }
-        if is_random && self.is_moving_cells() {
-            self.disturb_promotions();
         }
         let pause_percent = if self.is_moving_cells() { 2 } else { 50 };
         let rng = &mut self.groups.rng;

@@ -86,8 +86,7 @@ impl World {
     }
 
     /// Sometimes restores the cluster while a move has given the later nodes a majority of every cell, and an
-    /// initial member still votes. Those nodes crash before the restore, and the operator brings them back
-    /// together, so they can elect leaders in the old epoch.
+    /// initial member still votes. They either keep their leaders, or crash and are brought back together.
     pub(super) fn disturb_promotions(&mut self) {
         let initial = self.plan.nodes;
         let mut has_initial_voter = false;
@@ -102,9 +101,10 @@ impl World {
         if !has_initial_voter || !self.plan.faults.restores || !self.groups.rng.percent(30) {
             return;
         }
-        let downtime = self.groups.rng.exponential(3_000 * MS);
-        (initial..self.groups.first_empty()).for_each(|node| self.crash(node, 0, downtime));
-        self.fabric.schedule.after(0, Event::Fault(Fault::Restore { node: 0, is_older: false }));
+        if self.inject(&Fault::Restore { node: 0, is_older: false }) && self.groups.rng.percent(50) {
+            let downtime = self.groups.rng.exponential(3_000 * MS);
+            (initial..self.groups.first_empty()).for_each(|node| self.crash(node, 0, downtime));
+        }
     }
 
     /// Schedules a crash of a kind that the plan enables, and the restart.
