@@ -26,7 +26,10 @@ def test_client_skips_another_cluster(
         for _ in range(20):
             with Client([other.endpoints, production.endpoints]) as client, client.lock(NAME):
                 production.wait_for(NAME, timeout=0)
-        with Client(other.endpoints, call_timeout=1) as client, pytest.raises(UnavailableError, match=other_id):
+        with (
+            Client(other.endpoints, call_timeout=1) as client,
+            pytest.raises(UnavailableError, match=other_id),
+        ):
             client.connect()
         wait_until(lambda: f"{other.endpoints}, which belongs to cluster {other_id}" in caplog.text)
         for client in Client(other.endpoints, cluster_id=other_id), Client(other.endpoints, trust_env=False):

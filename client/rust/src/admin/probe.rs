@@ -95,8 +95,8 @@ pub async fn change_members(
 }
 
 /// Queries the endpoints, with staggered starts, and returns the first response: the cluster id, the cell
-/// count, the node's own cells, and the members of a cell that has accepted the credentials. If `cluster` is set,
-/// the nodes of other clusters are skipped.
+/// count, the node's own cells, and the members of a cell that has accepted the credentials. If `cluster` is
+/// set, the nodes of other clusters are skipped.
 ///
 /// # Errors
 ///

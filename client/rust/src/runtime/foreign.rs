@@ -28,8 +28,8 @@ pub fn report(book: &AddressBook) {
         }
         let ForeignNode { address, found, expected } = node;
         let text = format!(
-            "skipping {address}, which belongs to cluster {found}, not {expected}; check the endpoints and the \
-             expected cluster id"
+            "skipping {address}, which belongs to cluster {found}, not {expected}; check the endpoints and \
+             the expected cluster id"
         );
         match OUTPUT.get() {
             Some(print) => log::defer(move || print(&text)),

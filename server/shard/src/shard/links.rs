@@ -196,8 +196,8 @@ impl<S: Copy + Debug> Shard<S> {
         Ok(())
     }
 
-    /// Exchanges directories with the node of this cluster that a link has reached but cannot use. If a restore
-    /// has replaced that member, this node learns the new epoch even while its cells have leaders.
+    /// Exchanges directories with the node of this cluster that a link has reached but cannot use. If a
+    /// restore has replaced that member, this node learns the new epoch even while its cells have leaders.
     ///
     /// Each attempt of the link causes at most one exchange, so the link's backoff bounds the rate.
     fn check_for_restore(&mut self, link: LinkId, host: &mut impl Host<Socket = S>) {
