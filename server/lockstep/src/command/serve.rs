@@ -18,6 +18,7 @@ use lockstep_node::{
 use lockstep_proxy::Memory;
 use lockstep_tls::ServerTls;
 use lockstep_wal::Superblock;
+use lockstep_wal::disk::DiskError;
 use lockstep_wire::Placement;
 
 use super::logging::LogFormat;
@@ -322,7 +323,13 @@ fn check_running(arguments: &ServeArgs, settings: &ServeConfig, placement: Place
     check_requirements(arguments, settings, placement)?;
     check_backup_location(settings)?;
     choose_quota(settings, placement);
-    print("the configuration is valid, and the node appears to be running; restart it to apply any changes");
+    if in_use.is_empty() {
+        print(&format!("the configuration is valid, but {}", DiskError::Locked));
+    } else {
+        print(
+            "the configuration is valid, and the node appears to be running; restart it to apply any changes",
+        );
+    }
     for address in in_use {
         print(&format!("{address} is in use; make sure that no other process uses it"));
     }

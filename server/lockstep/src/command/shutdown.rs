@@ -51,7 +51,9 @@ pub(crate) async fn wait(mut signals: Signals, nodes: Vec<Node>, mut proxy: Opti
     let (exit_sender, mut exits) = mpsc::unbounded_channel::<Result<(), NodeError>>();
     for node in nodes {
         let exit_sender = exit_sender.clone();
-        std::thread::spawn(move || exit_sender.send(node.wait()).unwrap_or_default());
+        std::thread::Builder::new()
+            .spawn(move || exit_sender.send(node.wait()).unwrap_or_default())
+            .map_err(NodeError::kernel("cannot spawn the thread that waits for the node"))?;
     }
     let stop = |proxy: &Option<Proxy>| match proxy {
         Some(proxy) => proxy.stop(),

@@ -118,6 +118,10 @@ fn pending_write_keeps_the_directory_locked(backend: Backend, signal: Signal) {
     // A node that started now would acknowledge batches that the pending write then overwrites.
     let mut successor = cli.spawn(SERVE);
     let status = successor.wait(WAIT_TIMEOUT);
+    // A killed process keeps its ports while one of its threads waits for the disk.
+    if backend == Backend::Uring && status.is_some() {
+        cli.prints("serve --check --config node-1.toml", "a stopped node still has a write pending");
+    }
     drop(throttle);
     let log = successor.stderr();
     assert_eq!(status.and_then(|status| status.code()), Some(70), "{log}");
