@@ -172,7 +172,10 @@ impl<'a> Restore<'a> {
         let mut local =
             LocalDirectory::open(&settings.node.data, matches!(own, Err(Error::Unavailable { .. })))?;
         let prefix = settings.backup.as_ref().map(BackupConfig::prefix);
-        let sources = Sources::open(&args.backups, prefix, local.source.take(), runtime)?;
+        let mut sources = Sources::open(&args.backups, prefix, local.source.take(), runtime)?;
+        if let Some(epoch) = local.outlived_epoch {
+            sources.epochs.add_used(epoch, "a restored cluster that this node has reached".to_owned());
+        }
         let header = sources.header();
         let members = settings.node.nodes.iter().map(|node| node.client.clone()).collect();
         let timeout = if args.only_plans() { Duration::ZERO } else { args.timeout };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::cli::await_stderr;
-use crate::support::disaster::{CHOICES, assert_grants, restore_line, stopped_cluster};
+use crate::support::disaster::{CHOICES, assert_grants, restore_line, set_max_lease, stopped_cluster};
 use crate::support::groups::Fleet;
 use crate::{WAIT_TIMEOUT, wait_until};
 
@@ -57,6 +57,45 @@ fn old_majority_halts_once_it_reaches_the_restored_survivor() {
         [2, 3].into_iter().find(|node| fleet.process(*node).stderr().contains(HALTED))
     });
     assert_grants(&fleet, 1);
+}
+
+#[test]
+fn halted_node_is_a_source_for_the_next_restore() {
+    let mut fleet = stopped_cluster(3);
+    let cli = fleet.offline();
+    fleet.start_nodes(&[1, 2]);
+    assert_grants(&fleet, 0);
+    set_max_lease(&fleet.cli(1), "2h");
+    fleet.cli(1).ok("lease acquire /ls/shop/import --ttl 2h --key-file key");
+    fleet.kill(1);
+    fleet.kill(2);
+
+    // This restore omits the two nodes that know the lease.
+    set_members(&fleet, &[3]);
+    fleet.wipe(3);
+    cli.ok(&restore_line(&fleet, 3, "--epoch 900 --grace 0s"));
+    set_members(&fleet, &[1, 2, 3]);
+    fleet.start_nodes(&[1, 2]);
+    assert_grants(&fleet, 0);
+    set_members(&fleet, &[3]);
+    fleet.start_nodes(&[3]);
+    let data = fleet.name(1);
+    await_stderr(fleet.process(1), HALTED);
+    fleet.cli(3).eventually("snapshot save backups", 0, "");
+    (1..=3).for_each(|node| fleet.kill(node));
+
+    cli.expect(&format!("snapshot save --data {data} backups/halted"), 0, "an epoch above 900");
+    fleet.wipe(3);
+    cli.fails(&restore_line(&fleet, 3, "backups/halted"), 2, "safe, no lock is granted for 2h 1m.");
+    // Without a location, only the halted node knows the epoch.
+    set_members(&fleet, &[1]);
+    let restore = format!("restore --config config --name {data}");
+    cli.fails(&format!("{restore} --epoch 900 --grace safe"), 70, "not above epoch 900");
+    let plan = cli.fails(&restore, 2, "safe, no lock is granted for 2h 1m.");
+    assert!(plan.contains("/ls/shop/import  held by"), "{plan:?}");
+    cli.ok(&format!("{restore} --epoch 901 --grace 0s"));
+    fleet.start_nodes(&[1]);
+    assert_grants(&fleet, 901);
 }
 
 /// Runs the stopped nodes 1 and 2, whose links to node 3 now fail, and checks that they keep granting.

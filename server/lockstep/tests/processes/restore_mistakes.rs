@@ -1,8 +1,12 @@
 //! What `lockstep restore` says if it runs against the wrong cluster, or beside another restore.
 
+use lockstep_wire::{CellId, ReplicaRole};
+
 use crate::cli::{Output, await_stderr};
+use crate::connection::Connection;
 use crate::support::disaster::{CHOICES, assert_grants, replace_disks, restore_line};
 use crate::support::groups::Fleet;
+use crate::{WAIT_TIMEOUT, wait_until};
 
 /// Returns a running cluster with two cells, and a backup in `backups/`.
 fn start_with_backup(nodes: u8) -> Fleet {
@@ -36,6 +40,34 @@ fn refusal_points_a_healthy_cluster_to_members_replace() {
     replace_disks(&mut fleet, &[2]);
     let refusal = cli.eventually(&restore_line(&fleet, 3, CHOICES), 70, "Empty a data directory");
     assert!(!refusal.contains("members replace"), "{refusal:?}");
+}
+
+#[test]
+fn learner_that_remembers_its_leader_does_not_hide_the_loss_of_quorum() {
+    let mut fleet = start_with_backup(1);
+    fleet.start_nodes(&[2]);
+    fleet.cli(1).eventually(&format!("members add {}", fleet.client(2)), 0, "");
+    for cell in [CellId(0), CellId(1)] {
+        wait_until("the learner has the cell's state", WAIT_TIMEOUT, || {
+            let status = Connection::open(fleet.client(2), cell).ok()?.status().ok()?;
+            (status.role == ReplicaRole::Learner).then_some(())
+        });
+    }
+    fleet.cli(1).ok("snapshot save backups");
+    fleet.kill(1);
+    let refusal = fleet.offline().fails(&restore_line(&fleet, 1, CHOICES), 70, "may grant the same locks");
+    assert!(has_steps_to_empty_nodes(&refusal), "{refusal:?}");
+}
+
+#[test]
+fn drill_with_a_missing_member_prints_no_steps_to_empty_nodes() {
+    let fleet = start_with_backup(1);
+    let cli = fleet.offline();
+    let members = format!("{:?}", [fleet.name(2), fleet.name(3)]);
+    cli.write("config", &cli.read("config").replace(&format!("{:?}", [fleet.name(1)]), &members));
+    let drill = restore_line(&fleet, 2, &format!("{CHOICES} --drill --timeout 1s"));
+    let refusal = cli.fails(&drill, 69, "must be running with an empty data directory");
+    assert!(!has_steps_to_empty_nodes(&refusal), "{refusal:?}");
 }
 
 #[test]

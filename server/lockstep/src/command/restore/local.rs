@@ -29,6 +29,8 @@ pub(super) struct LocalDirectory {
     old_cluster: Option<ClusterId>,
     /// The epoch of the latest restore that has moved old data aside.
     pub(super) moved_for: Option<Epoch>,
+    /// The epoch of a restored cluster that the survivor has reached, and that its state does not show.
+    pub(super) outlived_epoch: Option<Epoch>,
     /// The survivor's state, wherever its data is now.
     pub(super) source: Option<Source>,
 }
@@ -49,6 +51,7 @@ impl LocalDirectory {
         if let Some(epoch) = local.moved_for.filter(|_| local.old_cluster.is_none()) {
             let path = old_data::path(data, epoch);
             let node = read(&path, "move it out of the data directory")?;
+            local.outlived_epoch = local.outlived_epoch.max(node.outlived_epoch);
             local.source = into_source(&path, node)?;
         }
         Ok(local)
@@ -64,6 +67,7 @@ impl LocalDirectory {
             return Ok(());
         }
         let node = read(data, HOW_TO_EMPTY)?;
+        self.outlived_epoch = node.outlived_epoch;
         if is_unstarted_restore(&node) {
             self.member = Some(Member::Restored(StateId::of(node.header.cluster, &node.states)));
         } else {

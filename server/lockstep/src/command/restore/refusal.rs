@@ -12,6 +12,8 @@ use crate::command::failure::Failure;
 const REPLACE_INSTEAD: &str = "Every cell has a leader, so the cluster has not lost its quorum. If a node has \
     lost its data, use `lockstep members replace`; `lockstep health` prints the command. If you need a restore \
     for another reason, such as a rollback, stop all nodes, and run this command again.";
+const DRILL_STEPS: &str = "Start the drill's members with empty data directories, on machines that list only each \
+    other in `cluster.members`. Change nothing on the nodes of the real cluster.";
 const SURVIVOR_STEPS: &str = "Go on only if the cluster must be restored. Start each member that has lost its \
     data. Run this command on a member that still has its data, if there is one. Stop that node first, and \
     leave its data in place. On each other node that still has data of this cluster:\n  \
@@ -76,6 +78,9 @@ pub(super) fn advise(restore: &Restore<'_>, members: &Members, survivors: &Survi
             }
             _ => {}
         }
+    }
+    if restore.args.drill {
+        return DRILL_STEPS.to_owned();
     }
     if survivors.cells_with_leader() == CellSet::all(restore.cluster.cells) {
         return REPLACE_INSTEAD.to_owned();

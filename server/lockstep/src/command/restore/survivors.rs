@@ -14,7 +14,7 @@ use lockstep_core::provision::restore::{CellStateId, Member, StateId};
 use lockstep_inspect::cluster::Cluster;
 use lockstep_inspect::status::{error_cause, listed_members};
 use lockstep_wire::limit::{CELLS_MAX, MEMBERS_MAX};
-use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId, SnapshotId, Status};
+use lockstep_wire::{CellId, CellSet, ClusterId, Epoch, NodeId, ReplicaRole, SnapshotId, Status};
 
 use super::source::EpochRecord;
 use crate::command::failure::Failure;
@@ -40,7 +40,7 @@ pub(super) enum Finding {
     Serving {
         cells: CellSet,
         epoch: Epoch,
-        /// The cells whose leader it knows.
+        /// The cells in which it votes, and knows a leader.
         with_leader: CellSet,
         /// Counts the cells that are still bootstrapping too.
         hosts_every_cell: bool,
@@ -110,7 +110,7 @@ impl Survivors {
         lines.reduce(|text, line| format!("{text}\n{line}"))
     }
 
-    /// Returns the cells of which some node knows a leader.
+    /// Returns the cells of which some voter knows a leader.
     pub(super) fn cells_with_leader(&self) -> CellSet {
         let mut cells = CellSet::default();
         for finding in self.0.values() {
@@ -181,7 +181,7 @@ pub(super) async fn examine(
     for cell in (0..cluster.cells).map(CellId) {
         let reply = status_of(address, id, cell, TIMEOUT, credentials).await;
         listed.extend(listed_members(&reply).into_iter().cloned());
-        let StatusInfo { lineage, applied, term, digest, leader, .. } = match reply {
+        let StatusInfo { lineage, applied, term, digest, leader, role, .. } = match reply {
             Ok(status) => status,
             Err(Error::NotHosted { .. }) => continue,
             Err(error) => return Err(error),
@@ -191,7 +191,8 @@ pub(super) async fn examine(
         if lineage.is_bootstrapped() {
             cells = cells.union(CellSet::of(cell));
         }
-        if leader != NodeId(0) {
+        // Only a voter notices that its leader is gone.
+        if leader != NodeId(0) && matches!(role, ReplicaRole::Leader | ReplicaRole::Follower) {
             with_leader = with_leader.union(CellSet::of(cell));
         }
     }

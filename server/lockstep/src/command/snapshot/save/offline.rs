@@ -16,7 +16,7 @@ use lockstep_wal::{
     RecordKind, RecoveryError, SnapshotFileError, Superblock, inspect, load_snapshot, salvage,
 };
 use lockstep_wire::limit::SNAPSHOT_CHUNK_BYTES_MAX;
-use lockstep_wire::{CellId, CellSet, Lineage};
+use lockstep_wire::{CellId, CellSet, Epoch, Lineage};
 
 use super::{Output, SaveArgs, SnapshotSummary, summarize, write_backup};
 use crate::backup::file::{BackupFile, is_stream};
@@ -42,6 +42,8 @@ pub(in crate::command) struct StoppedNode {
     pub(in crate::command) header: BackupHeader,
     /// Each cell's state at the end of its log, in ascending order of the cells.
     pub(in crate::command) states: Vec<InitialState>,
+    /// The epoch of a restored cluster that the node has reached, if its own state is older.
+    pub(in crate::command) outlived_epoch: Option<Epoch>,
     /// The client addresses of the nodes that it knew.
     nodes: BTreeSet<String>,
 }
@@ -58,6 +60,7 @@ impl StoppedNode {
         let mut node = StoppedNode {
             header: BackupHeader { cluster, lineages: vec![Lineage::default(); cells.into()] },
             states: Vec::new(),
+            outlived_epoch: None,
             nodes: directory.all_members().map(|member| member.client_address.clone()).collect(),
         };
         for shard in (0..shards).map(ShardId) {
@@ -69,16 +72,16 @@ impl StoppedNode {
             }
         }
         node.states.sort_unstable_by_key(|state| state.cell);
-        // The backup would suggest an epoch that the cluster has already used.
-        if let Some(state) = node.states.iter().find(|state| state.table.epoch() < directory.epoch()) {
-            return Err(Failure::new(format!(
-                "{}: cell {} is in epoch {}, but the cluster has since been restored with epoch {}; \
-                 use a backup of the restored cluster",
-                data.display(),
-                state.cell,
-                state.table.epoch(),
-                directory.epoch()
-            )));
+        let epoch = directory.epoch();
+        if node.states.iter().any(|state| state.table.epoch() < epoch) {
+            // Its leases may be in no other source, so it must remain usable.
+            node.outlived_epoch = Some(epoch);
+            print_stderr(&format!(
+                "warning: {} is outdated: the cluster has since been restored with epoch {epoch}. A restore \
+                 from it needs an epoch above {epoch}, and should also use a backup or a survivor of that \
+                 restored cluster, whose leases and policy it lacks",
+                data.display()
+            ));
         }
         Ok(node)
     }
@@ -123,7 +126,7 @@ pub(super) async fn from_directory(
     opened.directory.lock().map_err(disk)?;
     let only = args.cell.map(CellId);
     let options = ReadOptions { only, drops_damaged_last_batch: args.drop_damaged_last_batch };
-    let StoppedNode { header, states, nodes } = StoppedNode::read(data, &mut opened, options)?;
+    let StoppedNode { header, states, nodes, .. } = StoppedNode::read(data, &mut opened, options)?;
     if states.is_empty() {
         let what = only.map_or("any cell".to_owned(), |cell| format!("cell {cell}"));
         return Err(Failure::new(format!("{path}: no data for {what}")));

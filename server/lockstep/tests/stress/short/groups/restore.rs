@@ -113,7 +113,7 @@ fn survivor_halts_once_it_has_reached_a_restored_node() {
     fleet.cli(1).prints("health", "healthy");
     fleet.kill(1);
     offline.fails(&serve, 78, "the cluster has been restored with epoch 1");
-    offline.fails(&format!("snapshot save stale --data {}", fleet.name(2)), 70, "restored with epoch 1");
+    offline.fails(&format!("snapshot save stale --data {}", fleet.name(2)), 0, "restored with epoch 1");
 
     // "A node has halted" in docs/ops/runbook.md.
     std::fs::rename(fleet.data(2).join("directory"), offline.path("evidence")).unwrap();
