@@ -149,6 +149,8 @@ struct Restore<'a> {
     cluster: Cluster,
     local: LocalDirectory,
     sources: Sources,
+    /// The epoch of a restored cluster that this host's node has reached, and that its state does not show.
+    outlived_epoch: Option<Epoch>,
 }
 
 impl<'a> Restore<'a> {
@@ -173,7 +175,8 @@ impl<'a> Restore<'a> {
             LocalDirectory::open(&settings.node.data, matches!(own, Err(Error::Unavailable { .. })))?;
         let prefix = settings.backup.as_ref().map(BackupConfig::prefix);
         let mut sources = Sources::open(&args.backups, prefix, local.source.take(), runtime)?;
-        if let Some(epoch) = local.outlived_epoch {
+        let outlived_epoch = local.outlived_epochs.get(&sources.header().cluster).copied();
+        if let Some(epoch) = outlived_epoch {
             sources.epochs.add_used(epoch, "a restored cluster that this node has reached".to_owned());
         }
         let header = sources.header();
@@ -183,12 +186,12 @@ impl<'a> Restore<'a> {
         cluster.id = if args.drill { header.cluster.for_drill() } else { header.cluster };
         cluster.cells = header.cells();
         local.check_cluster(cluster.id)?;
-        Ok(Restore { args, runtime, settings, cluster, local, sources })
+        Ok(Restore { args, runtime, settings, cluster, local, sources, outlived_epoch })
     }
 
     fn run(mut self) -> Result<(), Failure> {
         let args = self.args;
-        let survey = state::survey(&mut self.sources)?;
+        let survey = state::survey(&mut self.sources, self.outlived_epoch)?;
         let members = Members::wait(&self.cluster, self.settings.node.node, self.local.member.as_ref());
         let members = self.runtime.block_on(members)?;
         let survivors = self.find_survivors()?;

@@ -91,9 +91,17 @@ fn halted_node_is_a_source_for_the_next_restore() {
     set_members(&fleet, &[1]);
     let restore = format!("restore --config config --name {data}");
     cli.fails(&format!("{restore} --epoch 900 --grace safe"), 70, "not above epoch 900");
-    let plan = cli.fails(&restore, 2, "safe, no lock is granted for 2h 1m.");
+    // That cluster's policy is unknown, so it may have permitted any lease.
+    let plan = cli.fails(&restore, 2, "safe, no lock is granted for 24h 1m.");
     assert!(plan.contains("/ls/shop/import  held by"), "{plan:?}");
-    cli.ok(&format!("{restore} --epoch 901 --grace 0s"));
+    cli.fails(&format!("{restore} backups"), 2, "safe, no lock is granted for 2h 1m.");
+    // It still knows the epoch after its directory has been emptied.
+    std::fs::rename(cli.path("backups/halted"), cli.path("halted")).unwrap();
+    std::fs::rename(fleet.data(1), cli.path("kept")).unwrap();
+    std::fs::create_dir(fleet.data(1)).unwrap();
+    std::fs::rename(cli.path("kept"), fleet.data(1).join("before-restore")).unwrap();
+    cli.fails(&format!("{restore} halted --epoch 900 --grace safe"), 70, "not above epoch 900");
+    cli.ok(&format!("{restore} halted --epoch 901 --grace 0s"));
     fleet.start_nodes(&[1]);
     assert_grants(&fleet, 901);
 }

@@ -1,5 +1,6 @@
 //! The data directory on the command's host, which may be that of a survivor.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
@@ -29,8 +30,10 @@ pub(super) struct LocalDirectory {
     old_cluster: Option<ClusterId>,
     /// The epoch of the latest restore that has moved old data aside.
     pub(super) moved_for: Option<Epoch>,
-    /// The epoch of a restored cluster that the survivor has reached, and that its state does not show.
-    pub(super) outlived_epoch: Option<Epoch>,
+    /// The subdirectories that an operator has filled, unless they hold a restore that never started.
+    pub(super) unused_directories: Vec<PathBuf>,
+    /// The highest [`StoppedNode::outlived_epoch`] of the directory and its subdirectories.
+    pub(super) outlived_epochs: BTreeMap<ClusterId, Epoch>,
     /// The survivor's state, wherever its data is now.
     pub(super) source: Option<Source>,
 }
@@ -51,14 +54,15 @@ impl LocalDirectory {
         if let Some(epoch) = local.moved_for.filter(|_| local.old_cluster.is_none()) {
             let path = old_data::path(data, epoch);
             let node = read(&path, "move it out of the data directory")?;
-            local.outlived_epoch = local.outlived_epoch.max(node.outlived_epoch);
+            local.record_outlived_epoch(&node);
             local.source = into_source(&path, node)?;
         }
+        local.read_unused_directories();
         Ok(local)
     }
 
     fn lock_and_read(&mut self) -> Result<(), Failure> {
-        let data = &self.data;
+        let data = &self.data.clone();
         discard_interrupted(data)?;
         let lock = self.lock.insert(ReadOnlyDirectory::open(data).map_err(failed(data))?);
         lock.lock().map_err(failed(data))?;
@@ -67,7 +71,7 @@ impl LocalDirectory {
             return Ok(());
         }
         let node = read(data, HOW_TO_EMPTY)?;
-        self.outlived_epoch = node.outlived_epoch;
+        self.record_outlived_epoch(&node);
         if is_unstarted_restore(&node) {
             self.member = Some(Member::Restored(StateId::of(node.header.cluster, &node.states)));
         } else {
@@ -77,12 +81,24 @@ impl LocalDirectory {
         Ok(())
     }
 
-    /// Returns the subdirectories that an operator has filled, unless they hold a restore that never started.
-    /// One that cannot be read may still have a survivor's data.
-    pub(super) fn unused_directories(&self) -> Vec<PathBuf> {
-        let mut paths = old_data::moved_by_hand(&self.data);
-        paths.retain(|path| !replay(path).is_ok_and(|node| is_unstarted_restore(&node)));
-        paths
+    /// A subdirectory that cannot be read may still have a survivor's data.
+    fn read_unused_directories(&mut self) {
+        for path in old_data::moved_by_hand(&self.data) {
+            if let Ok(node) = replay(&path) {
+                self.record_outlived_epoch(&node);
+                if is_unstarted_restore(&node) {
+                    continue;
+                }
+            }
+            self.unused_directories.push(path);
+        }
+    }
+
+    fn record_outlived_epoch(&mut self, node: &StoppedNode) {
+        if let Some(epoch) = node.outlived_epoch {
+            let highest = self.outlived_epochs.entry(node.header.cluster).or_default();
+            *highest = epoch.max(*highest);
+        }
     }
 
     /// Returns where a restore with `epoch` would move the old data, if there is any.

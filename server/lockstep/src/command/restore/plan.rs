@@ -69,7 +69,7 @@ impl Plan {
             epoch,
             epochs,
             empty_cells,
-            unused_directories: local.unused_directories(),
+            unused_directories: local.unused_directories.clone(),
             reused_address,
             unreachable: survivors.unreachable().filter(|address| !is_member(address)).cloned().collect(),
         })

@@ -106,8 +106,8 @@ pub(super) struct SurveyedSource {
 }
 
 /// Reads every source. After a rollback, or a restore that omitted a survivor, they are from different
-/// histories, and the newest may lack the longest lease.
-pub(super) fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
+/// histories, and the newest may lack the longest lease. The cluster has also run in `outlived_epoch`.
+pub(super) fn survey(sources: &mut Sources, outlived_epoch: Option<Epoch>) -> Result<Survey, Failure> {
     let mut survey = Survey {
         routes: RestoredRoutes::default(),
         common: unknown_table(),
@@ -153,6 +153,13 @@ pub(super) fn survey(sources: &mut Sources) -> Result<Survey, Failure> {
         if read_backup(&path, |_, table| survey.choices.add(table)).is_err() {
             survey.choices.add(&unknown_table());
         }
+    }
+    if let Some(epoch) = outlived_epoch.filter(|epoch| *epoch > survey.policy_rank.epoch) {
+        print_stderr(&format!(
+            "warning: no source is from epoch {epoch}, whose policy may have permitted any lease, so --grace safe \
+             covers the longest. If you have a backup or a survivor of that epoch, add it to this command"
+        ));
+        survey.choices.add(&unknown_table());
     }
     Ok(survey)
 }
