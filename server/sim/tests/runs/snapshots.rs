@@ -212,6 +212,8 @@ fn snapshots_resume_after_full_disk() {
         world.inject(&Fault::FullDisk(full, 0));
         for _ in 0..6 {
             advance(&mut world, 500);
+            // The WAL frees each segment that it cannot rename.
+            world.inject(&Fault::FullDisk(full, 0));
             world.inject(&Fault::Snapshot(full));
         }
         advance(&mut world, 1_000);
