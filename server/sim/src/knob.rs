@@ -105,6 +105,7 @@ knobs! {
         corruption,
         wipes,
         clock_rates,
+        slews,
         wall_clocks,
         snapshots,
         bootstrap_faults,

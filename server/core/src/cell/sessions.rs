@@ -112,7 +112,7 @@ impl Cell {
         let ttl = Span::from_ms(u64::from(session.ttl_ms()));
         let silence_ms = session.silence_ms();
         let applied = self.table.applied();
-        if let Some(left) = self.timers.remaining(slot) {
+        if let Some(left) = self.timers.remaining(slot, ttl) {
             self.counts.on_keep_alive(left, ttl);
         }
         self.timers.renew(slot, ttl, silence_ms, applied)

@@ -13,6 +13,7 @@ mod documents;
 mod edge_cases;
 mod emptied;
 mod examples;
+mod expiry;
 mod failover;
 mod forwarding;
 mod golden;

@@ -66,6 +66,26 @@ pub(crate) fn suspended_clients(seed: u64) -> Plan {
     plan
 }
 
+/// Holders pause or are cut off until their sessions expire, while one clock at a time is slewed and leaders
+/// crash.
+pub fn slewed_clocks(seed: u64) -> Plan {
+    let mut plan = short(seed);
+    let ttl_ms = SimRng::new(seed, Purpose::Plan, 14).one_of(&[1_000, 3_000, 10_000, 20_000]);
+    let ttl = u64::from(ttl_ms) * MS;
+    plan.fault_duration += 6 * ttl;
+    plan.workload.ttl_ms = (ttl_ms, ttl_ms);
+    plan.workload.hold_mean = ttl;
+    plan.workload.close_percent = 0;
+    plan.faults = FaultPlan {
+        slews: true,
+        client_pauses: true,
+        cuts: true,
+        kills: seed.is_multiple_of(2),
+        ..faults(u64::from(ttl_ms) / 4)
+    };
+    plan
+}
+
 /// An isolated leader stays active long enough for its successor to be elected and expire a session.
 pub(super) fn two_leaders(seed: u64) -> Plan {
     let mut plan = short(seed);

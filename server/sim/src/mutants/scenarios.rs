@@ -179,8 +179,8 @@ pub(super) fn keep_alives_during_late_iteration(mut plan: Plan) -> Verdict {
     for round in 0..60 {
         let client = round % clients;
         world.inject(&Fault::ClientPause(client));
-        // The client's last keep-alive is up to TTL/3 old.
-        world.run_for((690 + 11 * (round as u64 % 29)) * MS)?;
+        // The client's last keep-alive is up to TTL/3 old, and the expiry margin is 100 ms.
+        world.run_for((790 + 11 * (round as u64 % 29)) * MS)?;
         world.inject(&Fault::Stall(0, 90 * MS));
         world.run_for(MS)?;
         world.inject(&Fault::ClientResume(client));

@@ -419,7 +419,7 @@ impl Replay {
         let has_ended = ends.into_iter().flatten().any(|index| *index <= self.known);
         if has_ended {
             let lease = Lease { session: requested.session, client: requested.holder.0, safe_until, now };
-            expiry::on_ended(lease, "lost its hold")?;
+            expiry::on_ended(lease, 0, "lost its hold")?;
         }
         let write = Write {
             resource: requested.resource(),

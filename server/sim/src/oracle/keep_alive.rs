@@ -2,7 +2,7 @@
 //!
 //! When a leader appends a session's expiry:
 //!
-//! - No keep-alive that reached its socket before the deadline is still unread.
+//! - No keep-alive that reached its socket within the TTL or the expiry margin is still unread.
 //! - It has not acknowledged the session for a full TTL on its own clock.
 //!
 //! See `expiry` for the client's view and `lateness` for the upper bound.
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use lockstep_wire::{NodeId, SessionId, Term};
 
-use super::{Verdict, violated};
+use super::{Verdict, expiry, violated};
 
 const IN_TIME: &str = "a timely keep-alive prevents expiry (guarantee 2)";
 
@@ -73,7 +73,8 @@ impl KeepAliveOracle {
     pub fn check_unread(&self, leader: LeaderId, ended: &[SessionId], unread: &[Unread]) -> Verdict {
         for session in ended {
             let Some(last) = self.acknowledged.get(&(*session, leader)) else { continue };
-            let deadline_ns = last.clock_ns + u64::from(last.ttl_ms) * 1_000_000;
+            let deadline_ns =
+                last.clock_ns + u64::from(last.ttl_ms) * 1_000_000 + expiry::margin(last.ttl_ms);
             let counts = |it: &&Unread| {
                 let is_keep_alive = it.connection == last.connection && it.keep_alives.contains(session);
                 it.clock_ns < deadline_ns && (is_keep_alive || it.attaches.contains(session))
@@ -177,8 +178,8 @@ mod tests {
             attaches: Vec::new(),
         };
         let verdict = |unread| keep_alives.check_unread(LEADER, &[SESSION], &[unread]);
-        assert!(verdict(keep_alive(5, 1_000_999)).is_err());
-        assert!(verdict(keep_alive(5, 1_001_000)).is_ok(), "too late");
+        assert!(verdict(keep_alive(5, 1_100_999)).is_err());
+        assert!(verdict(keep_alive(5, 1_101_000)).is_ok(), "too late");
         assert!(verdict(keep_alive(6, 1_000_999)).is_ok(), "the session is not attached there");
         let attach = Unread { keep_alives: Vec::new(), attaches: vec![SESSION], ..keep_alive(6, 1_000_999) };
         assert!(verdict(attach).is_err());

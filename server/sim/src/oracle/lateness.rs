@@ -1,7 +1,7 @@
 //! Checks the upper bound on expiry (guarantee 2).
 //!
-//! A session must expire within `TTL + 250 ms` of its last contact, which is the last renewal that a leader
-//! received or acknowledged, whether or not the reply arrived. The bound is extended by:
+//! A session must expire within `TTL + min(TTL/10, 1 s) + 250 ms` of its last contact, which is the last
+//! renewal that a leader received or acknowledged, whether or not the reply arrived. The bound is extended by:
 //!
 //! - Leaderless time, as defined in `leadership`.
 //! - `TTL/2 + min(TTL/4, 2 s)` per leader change.
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use lockstep_wire::SessionId;
 
 use super::leadership::Leadership;
-use super::{Verdict, violated};
+use super::{Verdict, expiry, violated};
 
 const RULE: &str = "expiry delay is bounded (guarantee 2)";
 const MS: u64 = 1_000_000;
@@ -51,6 +51,11 @@ impl Lateness {
         }
     }
 
+    /// The TTL of a tracked session.
+    pub fn ttl_ms(&self, session: SessionId) -> Option<u32> {
+        self.sessions.get(&session).map(|contact| contact.ttl_ms)
+    }
+
     /// Stops tracking a session.
     ///
     /// # Errors
@@ -84,12 +89,13 @@ fn check(session: SessionId, contact: LastContact, how: &str, leadership: &Leade
     let ttl = u64::from(contact.ttl_ms) * MS;
     let step = (ttl / 4).min(2_000 * MS);
     let elapsed = leadership.now().saturating_sub(contact.at);
-    if elapsed <= ttl + LATE_MAX {
+    let lifetime = ttl + expiry::margin(contact.ttl_ms);
+    if elapsed <= lifetime + LATE_MAX {
         return Ok(());
     }
     let leaderless = leadership.leaderless_since(contact.at);
     let changes = leadership.changes_since(contact.at);
-    let due = ttl + ttl / 1_000 + leaderless + changes * (ttl / 2 + step);
+    let due = lifetime + lifetime / 1_000 + leaderless + changes * (ttl / 2 + step);
     let renewal_delay = COMMITS_PER_RENEWAL * leadership.wait_max_since(contact.at);
     let expiry_delay = COMMITS_PER_EXPIRY * leadership.wait_max_since(contact.at + due);
     let allowed = due + LATE_MAX + renewal_delay + expiry_delay;
@@ -131,7 +137,7 @@ mod tests {
         })
     }
 
-    /// A session with a 4 s TTL, opened at 1 s in term 1.
+    /// A session with a 4 s TTL and so a margin of 400 ms, opened at 1 s in term 1.
     fn opened() -> (Lateness, Leadership) {
         let mut leadership = Leadership::default();
         leadership.observe(1_000 * MS, serving(1, 5, 5));
@@ -143,9 +149,9 @@ mod tests {
     #[test]
     fn detects_session_outliving_its_ttl() {
         let (mut lateness, mut leadership) = opened();
-        leadership.observe(5_250 * MS, serving(1, 9, 9));
+        leadership.observe(5_650 * MS, serving(1, 9, 9));
         assert_eq!(lateness.check_all(&leadership), Ok(()));
-        leadership.observe(5_260 * MS, serving(1, 9, 9));
+        leadership.observe(5_660 * MS, serving(1, 9, 9));
         assert!(lateness.check_all(&leadership).is_err());
         assert!(lateness.on_ended(ONE, true, &leadership).is_err());
         assert_eq!(lateness.check_all(&leadership), Ok(()), "the session has ended");
@@ -156,7 +162,7 @@ mod tests {
         let (mut lateness, mut leadership) = opened();
         leadership.observe(4_000 * MS, serving(1, 5, 5));
         lateness.on_contact(ONE, 4_000 * MS);
-        leadership.observe(8_250 * MS, serving(1, 5, 5));
+        leadership.observe(8_650 * MS, serving(1, 5, 5));
         assert_eq!(lateness.check_all(&leadership), Ok(()));
         leadership.observe(60_000 * MS, serving(1, 5, 5));
         assert_eq!(lateness.on_ended(ONE, false, &leadership), Ok(()));
@@ -166,9 +172,9 @@ mod tests {
     fn leader_change_adds_half_a_ttl_and_one_step() {
         let (lateness, mut leadership) = opened();
         leadership.observe(2_000 * MS, serving(2, 5, 5));
-        leadership.observe(8_250 * MS, serving(2, 5, 5));
+        leadership.observe(8_650 * MS, serving(2, 5, 5));
         assert_eq!(lateness.check_all(&leadership), Ok(()));
-        leadership.observe(8_260 * MS, serving(2, 5, 5));
+        leadership.observe(8_660 * MS, serving(2, 5, 5));
         assert!(lateness.check_all(&leadership).is_err());
     }
 
@@ -177,9 +183,9 @@ mod tests {
         let (lateness, mut leadership) = opened();
         leadership.observe(2_000 * MS, None);
         leadership.observe(9_000 * MS, serving(1, 5, 5));
-        leadership.observe(12_250 * MS, serving(1, 5, 5));
+        leadership.observe(12_650 * MS, serving(1, 5, 5));
         assert_eq!(lateness.check_all(&leadership), Ok(()));
-        leadership.observe(12_260 * MS, serving(1, 5, 5));
+        leadership.observe(12_660 * MS, serving(1, 5, 5));
         assert!(lateness.check_all(&leadership).is_err());
     }
 
@@ -190,9 +196,9 @@ mod tests {
             leadership.observe((1_100 + 50 * step) * MS, serving(1, 5 + step, 6 + step));
         }
         leadership.observe(2_100 * MS, serving(1, 25, 25));
-        leadership.observe(5_400 * MS, serving(1, 25, 25));
+        leadership.observe(5_800 * MS, serving(1, 25, 25));
         assert_eq!(lateness.check_all(&leadership), Ok(()), "50 ms, three times");
-        leadership.observe(5_410 * MS, serving(1, 25, 25));
+        leadership.observe(5_810 * MS, serving(1, 25, 25));
         assert!(lateness.check_all(&leadership).is_err(), "consecutive waits do not add up");
     }
 }

@@ -90,6 +90,8 @@ pub(super) struct CellCheckers {
     pub(super) timers: Timers,
     pub(super) promises: Promises,
     cell_time: CellTime,
+    /// A slewed clock makes cell time and its timers inexact, and may use up the expiry margin.
+    pub(super) has_slews: bool,
     /// The true time at which the leader appended each uncommitted entry.
     appended: BTreeMap<(LogIndex, Term), SimTime>,
     /// Every channel to which a leader has attached each session.
@@ -209,6 +211,7 @@ impl Checkers {
             timers: Timers::default(),
             promises: Promises::default(),
             cell_time: CellTime::default(),
+            has_slews: plan.faults.slews,
             appended: BTreeMap::new(),
             attached: BTreeSet::new(),
             coverage: EntryCoverage::default(),

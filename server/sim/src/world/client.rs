@@ -266,13 +266,20 @@ impl Client {
     }
 
     /// Checks that the client no longer relies on a session whose end has committed.
-    pub(super) fn on_ended(&self, session: SessionId, now: SimTime, how: &str, checkers: &mut Checkers) {
+    pub(super) fn on_ended(
+        &self,
+        session: SessionId,
+        now: SimTime,
+        margin: SimTime,
+        how: &str,
+        checkers: &mut Checkers,
+    ) {
         if !self.is_running {
             return;
         }
         for (_, lease) in self.leases(now) {
             if lease.session == session {
-                checkers.record(expiry::on_ended(lease, how));
+                checkers.record(expiry::on_ended(lease, margin, how));
             }
         }
     }

@@ -68,7 +68,7 @@ impl Client {
             && !env.checkers.cell(self.cell).acknowledgements.is_from_old_epoch(lease.session)
             && !env.checkers.cell(self.cell).revoked.has_session(lease.session)
         {
-            env.checkers.record(expiry::on_ended(*lease, "was reported ended"));
+            env.checkers.record(expiry::on_ended(*lease, 0, "was reported ended"));
         }
         let pause = self.driver.rng.exponential(self.driver.workload.think_mean);
         let slot = &mut self.driver.slots[index];

@@ -13,6 +13,7 @@ use super::trace::{hash_bytes, hash_debug};
 use super::{World, client_events};
 use crate::mark::Mark;
 use crate::oracle::exclusion::{Write, check_client_holds};
+use crate::oracle::expiry;
 use crate::oracle::violated;
 
 /// Delay from an arrival to the iteration that handles it, in ns.
@@ -103,17 +104,20 @@ impl World {
             self.sessions_ended += 1;
             let is_expired = end.reason == EndReason::Expired;
             let checkers = self.checkers.cell(end.cell);
+            let ttl_ms = checkers.lateness.ttl_ms(end.session);
+            let margin = ttl_ms.filter(|_| is_expired && !checkers.has_slews).map_or(0, expiry::margin);
             let verdict = checkers.lateness.on_ended(end.session, is_expired, &checkers.leadership);
             self.checkers.record(verdict);
             // The client of a revoked session may not have been notified yet.
             let is_revoked = end.reason == EndReason::Revoked;
             if !is_revoked {
-                self.proxies.on_session_ended(end.cell, end.session, now, &mut self.checkers);
+                self.proxies.on_session_ended(end.cell, end.session, now, margin, &mut self.checkers);
             }
             for client in self.clients.iter().filter(|client| client.cell == end.cell && !is_revoked) {
                 client.on_ended(
                     end.session,
                     now,
+                    margin,
                     client_events::describe_end(end.reason),
                     &mut self.checkers,
                 );

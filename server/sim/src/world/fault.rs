@@ -13,6 +13,11 @@ use crate::random::{Purpose, SimRng};
 /// Length of the initial burst of faults that targets bootstrap.
 const BOOTSTRAP_PHASE: SimTime = 1_500 * MS;
 
+/// The rate at which chrony slews a clock at most, by default.
+const SLEW_PPM_MAX: u64 = 83_333;
+/// The largest total correction of one slew.
+const SLEW_CORRECTION_MAX: SimTime = 1_000 * MS;
+
 /// Directed links as `(from, to)`.
 pub type Cuts = Vec<(Site, Site)>;
 
@@ -97,6 +102,10 @@ pub(super) struct Nemesis {
     /// The longest TTL in ns. Faults of about this duration race with expiry.
     ttl: u64,
     drift_ppm_max: u64,
+    /// When the next fault is drawn.
+    next_at: SimTime,
+    /// An earlier slew could affect the same TTL as the previous one.
+    next_slew_from: SimTime,
     bootstrap_gap_mean: SimTime,
     /// Faults are frequent, and corruption and wipes are not throttled.
     in_bootstrap_phase: bool,
@@ -119,6 +128,7 @@ enum Kind {
     Corruption,
     Wipe,
     ClockRate,
+    Slew,
     Snapshot,
     Transfer,
     Restore,
@@ -136,6 +146,8 @@ impl Nemesis {
             clients: plan.workload.clients,
             ttl: u64::from(plan.workload.ttl_ms.1) * MS,
             drift_ppm_max: plan.drift_ppm_max,
+            next_at: 0,
+            next_slew_from: 0,
             bootstrap_gap_mean: plan.bootstrap_gap_mean,
             in_bootstrap_phase: false,
         }
@@ -146,7 +158,9 @@ impl Nemesis {
         let mean = self.plan.gap_mean?;
         self.in_bootstrap_phase = self.plan.bootstrap_faults && now < BOOTSTRAP_PHASE;
         let mean = if self.in_bootstrap_phase { self.bootstrap_gap_mean.min(mean) } else { mean };
-        Some(self.rng.exponential(mean) + MS)
+        let delay = self.rng.exponential(mean) + MS;
+        self.next_at = now + delay;
+        Some(delay)
     }
 
     /// Picks the cell whose leader the next fault favors.
@@ -226,6 +240,8 @@ impl Nemesis {
             Kind::Restore if rng.percent(88) => return None,
             Kind::Restore => (Fault::Restore { node, is_older: rng.percent(40) }, None),
             Kind::ClockRate => (self.draw_clock_rate(node, client), None),
+            Kind::Slew if self.next_at < self.next_slew_from => return None,
+            Kind::Slew => self.draw_slew(leader.unwrap_or(node), client),
             Kind::Snapshot => (Fault::Snapshot(node), None),
             Kind::Transfer => {
                 let to = rng.percent(70).then(|| rng.index(self.nodes));
@@ -247,6 +263,18 @@ impl Nemesis {
         Fault::ClockRate(if is_client { Site::Client(client) } else { Site::Node(node) }, drift_ppm)
     }
 
+    /// Speeds up a node's clock, or slows down a client's. The other directions only separate two holders.
+    fn draw_slew(&mut self, node: usize, client: usize) -> (Fault, Option<(u64, Fault)>) {
+        let ppm = self.rng.one_of(&[SLEW_PPM_MAX, SLEW_PPM_MAX, SLEW_PPM_MAX / 4]);
+        let longest = SLEW_CORRECTION_MAX * 1_000_000 / ppm;
+        let span = self.rng.between(self.ttl, 3 * self.ttl).min(longest);
+        self.next_slew_from = self.next_at + span + self.ttl + 2 * SLEW_CORRECTION_MAX;
+        let is_client = self.rng.percent(50);
+        let site = if is_client { Site::Client(client) } else { Site::Node(node) };
+        let drift_ppm = if is_client { -ppm.cast_signed() } else { ppm.cast_signed() };
+        (Fault::ClockRate(site, drift_ppm), Some((span, Fault::ClockRate(site, 0))))
+    }
+
     fn kinds(&self) -> Vec<Kind> {
         let plan = &self.plan;
         [
@@ -265,6 +293,7 @@ impl Nemesis {
             (plan.corruption, Kind::Corruption),
             (plan.wipes, Kind::Wipe),
             (plan.clock_rates, Kind::ClockRate),
+            (plan.slews, Kind::Slew),
             (plan.snapshots, Kind::Snapshot),
             (plan.transfers, Kind::Transfer),
             (plan.restores, Kind::Restore),

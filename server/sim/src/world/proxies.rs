@@ -165,10 +165,11 @@ impl Proxies {
         cell: CellId,
         session: SessionId,
         now: SimTime,
+        margin: SimTime,
         checkers: &mut Checkers,
     ) {
         for application in self.applications.iter().filter(|it| it.cell == cell) {
-            checkers.record(application.on_session_ended(session, now));
+            checkers.record(application.on_session_ended(session, now, margin));
         }
     }
 

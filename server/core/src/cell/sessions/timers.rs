@@ -1,8 +1,8 @@
 //! The leader's in-memory session timers, one slot per session (`docs/design/sessions.md`).
 //!
 //! Invariants:
-//! - A session is due only after no leader has acknowledged it for a full TTL. Process stalls and unlogged
-//!   silence under earlier leaders do not count.
+//! - A session is due only after no leader has acknowledged it for a full TTL and the expiry margin. Process
+//!   stalls and unlogged silence under earlier leaders do not count.
 //! - Silence is never counted twice, nor from before the last acknowledgement or before this leader started
 //!   serving.
 //! - A session with logged silence is not acknowledged.
@@ -45,6 +45,8 @@ const SILENT: u64 = u64::MAX - 1;
 const PARKED: u64 = 1;
 /// Maximum interval between a session's silence entries, which bounds the silence lost in a failover.
 const SILENCE_STEP_MAX: Span = Span::from_ms(2_000);
+/// Upper limit of [`expiry_margin`].
+const EXPIRY_MARGIN_MAX: Span = Span::from_ms(1_000);
 
 /// An instant on a clock that pauses while this process is stalled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,6 +58,7 @@ struct Timer {
     /// The other fields are valid only if this matches `SessionTimers::generation`.
     generation: u64,
     principal: PrincipalId,
+    /// The end of the TTL plus the expiry margin.
     deadline: TimerInstant,
     /// Start of the unlogged silence: the last contact, or the end of the logged silence.
     counted_until: TimerInstant,
@@ -83,6 +86,13 @@ pub(crate) enum Renewal {
     Expiring,
     /// Not yet: the session has logged silence, which the next leader would count.
     Silent,
+}
+
+/// How long a session outlives its TTL. Clients do not count on this time, so it separates a holder's
+/// deadline from the next grant, even if one of the two clocks is being slewed.
+fn expiry_margin(ttl: Span) -> Span {
+    mutant!(ExpiryWithoutMargin, { return Span(0) });
+    Span(ttl.0 / 10).min(EXPIRY_MARGIN_MAX)
 }
 
 /// Interval between silence entries for a session that stays silent (see `docs/design/sessions.md`).
@@ -182,14 +192,15 @@ impl SessionTimers {
         *self.timer(slot) = Timer { generation: self.generation, ..Timer::default() };
     }
 
-    /// Arms an inherited session to expire at `serving_since + ttl - silence`, unless it was already renewed.
+    /// Arms an inherited session to expire at `serving_since + ttl - silence + margin`, unless it was already
+    /// renewed.
     pub(super) fn arm(&mut self, slot: SessionSlot, principal: PrincipalId, ttl: Span, silence: Span) {
         let start = self.serving_since;
         let timer = self.timer(slot);
         timer.principal = principal;
         if timer.bucket == 0 && !timer.is_expiring {
             mutant!(SuccessorIgnoresSilence, silence = Span(0));
-            timer.deadline = TimerInstant(start.0 + ttl.0.saturating_sub(silence.0));
+            timer.deadline = TimerInstant(start.0 + ttl.0.saturating_sub(silence.0) + expiry_margin(ttl).0);
             mutant!(DeadlineDoubledAtFailover, { timer.deadline.0 += ttl.0 });
             timer.counted_until = start;
             timer.silence_due = silence_due(start, silence_step(ttl));
@@ -208,13 +219,13 @@ impl SessionTimers {
         logged_ms.saturating_add(u32::try_from(unlogged).unwrap_or(u32::MAX))
     }
 
-    /// Time until the deadline, or `None` if this leader has not armed the timer.
-    pub(crate) fn remaining(&self, slot: SessionSlot) -> Option<Span> {
+    /// What is left of the TTL, without the expiry margin, or `None` if this leader has not armed the timer.
+    pub(crate) fn remaining(&self, slot: SessionSlot, ttl: Span) -> Option<Span> {
         let timer = self
             .slots
             .get(slot.index())
             .filter(|timer| timer.generation == self.generation && timer.bucket != 0)?;
-        Some(Span(timer.deadline.0.saturating_sub(self.now().0)))
+        Some(Span(timer.deadline.0.saturating_sub(self.now().0 + expiry_margin(ttl).0)))
     }
 
     /// Time since the session's deadline.
@@ -261,13 +272,13 @@ impl SessionTimers {
         self.timer(slot).return_index = index;
     }
 
-    /// Sets the deadline to a full TTL from now. This does not permit an acknowledgement.
+    /// Restarts the TTL. This does not permit an acknowledgement.
     pub(crate) fn extend(&mut self, slot: SessionSlot, ttl: Span) {
         let now = self.now();
         let timer = self.timer(slot);
         timer.has_pending_keep_alive = false;
         timer.has_pending_attach = false;
-        timer.deadline = TimerInstant(now.0 + ttl.0);
+        timer.deadline = TimerInstant(now.0 + ttl.0 + expiry_margin(ttl).0);
         timer.counted_until = now;
         timer.silence_due = silence_due(now, Span(ttl.0 / 2));
         if timer.bucket == 0 && !timer.is_expiring {

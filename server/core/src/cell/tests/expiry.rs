@@ -37,9 +37,28 @@ fn ttl_counts_from_the_last_acknowledgement() {
     harness.advance_with_keep_alives(10_000, 330, &[(a, session)]);
     harness.advance(10);
     assert!(!ended(&mut harness, a));
-    harness.advance(985);
+    harness.advance(1_085);
     assert!(!ended(&mut harness, a));
     harness.advance(260);
+    assert!(ended(&mut harness, a));
+}
+
+#[test]
+fn keep_alive_within_the_margin_renews_for_a_plain_ttl() {
+    let mut harness = Harness::serving(3);
+    let a = harness.connect(harness.leader());
+    let session = harness.open(a, 1, 10_000);
+    harness.advance(10_800);
+    // The first attempt only clears the logged silence.
+    for _ in 0..2 {
+        harness.send_attach(a, session, 1);
+        harness.advance(50);
+    }
+    let replies = harness.take_replies(a);
+    assert_eq!(replies.last(), Some(&format!("attached: {session} OK ttl 10000 next 1")));
+    harness.advance(10_900);
+    assert!(!ended(&mut harness, a));
+    harness.advance(300);
     assert!(ended(&mut harness, a));
 }
 
@@ -49,7 +68,7 @@ fn expiry_waits_for_barrier() {
     let a = harness.connect(harness.leader());
     let session = harness.open(a, 1, 1_000);
     harness.are_barriers_held = true;
-    harness.advance(1_100);
+    harness.advance(1_200);
     assert_eq!((harness.barriers_held(), harness.count(harness.leader(), "end")), (1, 0));
     // The keep-alive was already in the socket buffer, so it is delivered before the barrier completes.
     harness.send_keep_alive(a, session);
@@ -73,7 +92,7 @@ fn buffered_attach_or_open_prevents_expiry() {
     let second = harness.open(a, 2, 1_000);
     let b = harness.connect(harness.leader());
     harness.are_barriers_held = true;
-    harness.advance(1_100);
+    harness.advance(1_200);
     harness.send_attach(b, first, 1);
     harness.send(b, open(2, 1_000));
     harness.release_barriers();

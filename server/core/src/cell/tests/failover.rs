@@ -79,7 +79,7 @@ fn uncommitted_expiry_has_no_effect() {
     let first = token(&harness.call(a, acquire(session, 1, NAME, 0))[0]);
     harness.advance(100);
     // Isolate the leader just before the deadline, so that its expiry entry cannot commit.
-    harness.advance(800);
+    harness.advance(930);
     let old = harness.leader();
     harness.isolate(old);
     harness.advance(250);
@@ -105,7 +105,7 @@ fn expiring_flag_does_not_survive_failover() {
     let leader = harness.leader();
     let a = harness.connect(leader);
     let session = harness.open(a, 1, 1_000);
-    harness.advance(900);
+    harness.advance(1_030);
     harness.is_bulk_cut = true;
     harness.advance(250);
     assert_eq!(harness.count(leader, "end expired 1"), 1);
@@ -172,7 +172,7 @@ fn new_leader_arms_full_ttls_in_slices() {
     // Arming is bounded per iteration and continues promptly.
     let soon = harness.cell(new).deadline().since(harness.now);
     assert!(soon <= Span::from_ms(1), "{soon:?}");
-    harness.advance(2_990);
+    harness.advance(3_290);
     assert_eq!(harness.count(new, "end"), 0);
     harness.advance(260);
     assert_eq!(harness.cell(new).table().sessions_len(), 0);

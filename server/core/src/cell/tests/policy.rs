@@ -242,7 +242,7 @@ fn session_of_removed_principal_expires_normally() {
     let mut harness = Harness::with_policy(1, &tenants());
     let (shop, session) = harness.session_of("token:shop", 1);
     harness.apply_policy(&Policy::default());
-    harness.advance_with_keep_alives(29_900, 1_000, &[(shop, session)]);
+    harness.advance_with_keep_alives(30_900, 1_000, &[(shop, session)]);
     assert!(harness.cell(1).table().session(session).is_ok());
     harness.advance_with_keep_alives(400, 100, &[(shop, session)]);
     assert!(harness.cell(1).table().session(session).is_err());

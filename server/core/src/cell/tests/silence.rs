@@ -74,7 +74,7 @@ fn silent_session_is_logged_after_half_a_ttl_and_then_every_step() {
         logged.push((harness.count(harness.leader(), "silent"), silence_ms(&harness, session) / 100));
     }
     assert_eq!(logged, [(1, 20), (2, 30), (2, 30)]);
-    harness.advance(250);
+    harness.advance(650);
     assert!(!is_live(&harness, session), "logging silence does not extend the lease");
 }
 
@@ -99,7 +99,7 @@ fn silent_session_is_acknowledged_after_return_commits() {
     harness.keep_alive(a, session);
     harness.advance(10);
     assert_eq!(harness.take_replies(a), [alive(session)]);
-    harness.advance(3_900);
+    harness.advance(4_300);
     assert!(is_live(&harness, session), "the session has a full TTL again");
     harness.advance(350);
     assert!(!is_live(&harness, session));
@@ -336,7 +336,7 @@ fn expire_across_failovers(ttl_ms: u32, term_ms: u64) -> (u64, u64, u64) {
         changes += 1;
     }
     let from = harness.now;
-    harness.advance_until(u64::from(ttl_ms) + 250, |harness| !is_live(harness, session));
+    harness.advance_until(u64::from(ttl_ms) + 1_250, |harness| !is_live(harness, session));
     (served + harness.now.since(from).ms(), changes, harness.now.since(opened).ms())
 }
 
@@ -351,8 +351,9 @@ fn dead_session_expires_within_bounds_across_failovers() {
         let lost_later = term_ms - (term_ms - 100) / step * step;
         let lost = if changes == 0 { 0 } else { term_ms + (changes - 1) * lost_later };
         assert!(lost <= changes * (ttl / 2 + step));
-        assert!(served <= ttl + 250 + lost, "ttl {ttl}, {term_ms} each: {served} ms, {changes} changes");
-        assert!(passed >= ttl, "ttl {ttl}, {term_ms} each: freed after {passed} ms");
+        let lifetime = ttl + (ttl / 10).min(1_000);
+        assert!(served <= lifetime + 250 + lost, "ttl {ttl}, {term_ms} each: {served} ms, {changes} changes");
+        assert!(passed >= lifetime, "ttl {ttl}, {term_ms} each: freed after {passed} ms");
     }
 }
 
@@ -412,7 +413,7 @@ fn mass_silence_is_logged_in_batches() {
     let batches: Vec<_> = log.iter().filter(|command| command.starts_with("silent")).collect();
     assert!((5..20).contains(&batches.len()), "{batches:?}");
     let new = change_leader(&mut harness);
-    harness.advance(2_300);
+    harness.advance(2_700);
     assert_eq!(
         harness.cell(new).table().sessions_len(),
         1,

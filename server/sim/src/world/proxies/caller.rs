@@ -126,9 +126,10 @@ impl Application {
         })
     }
 
-    pub(super) fn on_session_ended(&self, session: SessionId, now: SimTime) -> Verdict {
+    pub(super) fn on_session_ended(&self, session: SessionId, now: SimTime, margin: SimTime) -> Verdict {
         self.session.iter().filter(|it| it.handle.id() == session).try_for_each(|it| {
-            expiry::on_ended(Lease { session, client: self.index, safe_until: it.safe_until, now }, "ends")
+            let lease = Lease { session, client: self.index, safe_until: it.safe_until, now };
+            expiry::on_ended(lease, margin, "ends")
         })
     }
 

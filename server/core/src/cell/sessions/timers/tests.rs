@@ -53,25 +53,36 @@ fn leading() -> SessionTimers {
 }
 
 #[test]
-fn session_is_due_only_after_its_ttl() {
+fn session_is_due_only_after_its_ttl_and_the_margin() {
+    for (ttl_ms, due_ms) in [(1_000, 1_100), (10_000, 11_000), (60_000, 61_000)] {
+        let mut timers = leading();
+        timers.open(slot(), PrincipalId::ANONYMOUS, Span::from_ms(ttl_ms));
+        assert!(!is_due_at(&mut timers, due_ms));
+        assert!(is_due_at(&mut timers, due_ms + 2 * BUCKET.ms()));
+        assert_eq!(timers.poll_due(), Some(slot()));
+        assert_eq!(timers.poll_due(), None);
+    }
+}
+
+#[test]
+fn remaining_time_excludes_the_margin() {
     let mut timers = leading();
     timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
-    assert!(!is_due_at(&mut timers, 1_000));
-    assert!(is_due_at(&mut timers, 1_000 + 2 * BUCKET.ms()));
-    assert_eq!(timers.poll_due(), Some(slot()));
-    assert_eq!(timers.poll_due(), None);
+    assert_eq!(timers.remaining(slot(), TTL), Some(TTL));
+    assert!(!is_due_at(&mut timers, 1_050));
+    assert_eq!(timers.remaining(slot(), TTL), Some(Span(0)));
 }
 
 #[test]
 fn pending_keep_alive_prevents_expiry() {
     let mut timers = leading();
     timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
-    assert!(is_due_at(&mut timers, 1_100));
+    assert!(is_due_at(&mut timers, 1_200));
     timers.on_keep_alive(slot());
     assert_eq!(timers.poll_due(), None);
     assert!(renew(&mut timers));
-    assert!(!is_due_at(&mut timers, 2_000));
-    assert!(is_due_at(&mut timers, 2_200), "the timer is still scheduled");
+    assert!(!is_due_at(&mut timers, 2_200));
+    assert!(is_due_at(&mut timers, 2_400), "the timer is still scheduled");
 }
 
 #[test]
@@ -94,7 +105,7 @@ fn reused_slot_starts_clean() {
     assert!(!timers.is_expiring(slot()));
     assert!(timers.on_keep_alive(slot()));
     renew(&mut timers);
-    assert!(is_due_at(&mut timers, 1_100));
+    assert!(is_due_at(&mut timers, 1_200));
     assert_eq!(timers.poll_due(), Some(slot()));
     assert_eq!(timers.poll_due(), None, "the previous session's timer is ignored");
 }
@@ -106,7 +117,7 @@ fn closed_timer_ignores_pending_keep_alive() {
     timers.on_keep_alive(slot());
     timers.mark_expiring(slot());
     timers.close(slot());
-    assert!(!is_due_at(&mut timers, 1_100));
+    assert!(!is_due_at(&mut timers, 1_200));
     assert_eq!(timers.deadline(), Time::NEVER);
 }
 
@@ -114,11 +125,11 @@ fn closed_timer_ignores_pending_keep_alive() {
 fn slot_reopened_while_due_is_scheduled_once() {
     let mut timers = leading();
     timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
-    assert!(is_due_at(&mut timers, 1_100));
+    assert!(is_due_at(&mut timers, 1_200));
     timers.close(slot());
     timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
     assert_eq!(timers.poll_due(), None);
-    assert!(is_due_at(&mut timers, 2_200));
+    assert!(is_due_at(&mut timers, 2_400));
     assert_eq!(timers.poll_due(), Some(slot()));
     assert_eq!(timers.poll_due(), None);
 }
@@ -127,12 +138,12 @@ fn slot_reopened_while_due_is_scheduled_once() {
 fn pending_attach_prevents_expiry() {
     let mut timers = leading();
     timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
-    assert!(is_due_at(&mut timers, 1_100));
+    assert!(is_due_at(&mut timers, 1_200));
     timers.on_attach(slot());
     assert_eq!(timers.poll_due(), None);
     assert!(renew(&mut timers));
-    assert!(!is_due_at(&mut timers, 2_000));
-    assert!(is_due_at(&mut timers, 2_200));
+    assert!(!is_due_at(&mut timers, 2_200));
+    assert!(is_due_at(&mut timers, 2_400));
     assert_eq!(timers.poll_due(), Some(slot()));
 }
 
@@ -144,7 +155,7 @@ fn simultaneous_deadlines_are_checked_in_slices() {
     }
     let mut expired = 0;
     let mut iterations = 0;
-    assert!(is_due_at(&mut timers, 1_100));
+    assert!(is_due_at(&mut timers, 1_200));
     while log_silence(&mut timers) {
         iterations += 1;
         let before = expired;
@@ -161,7 +172,7 @@ fn reused_slot_honors_shorter_ttl() {
     let mut timers = leading();
     timers.open(slot(), PrincipalId::ANONYMOUS, Span::from_ms(60_000));
     timers.open(slot(), PrincipalId::ANONYMOUS, TTL);
-    assert!(is_due_at(&mut timers, 1_100));
+    assert!(is_due_at(&mut timers, 1_200));
     assert_eq!(timers.poll_due(), Some(slot()));
 }
 
@@ -177,7 +188,7 @@ fn silence_is_logged_after_half_ttl_then_in_steps() {
     let second = silence_due(&mut timers, 800).expect("one step has elapsed");
     assert!((795..=800).contains(&(first + second)), "{first} + {second}");
     timers.on_silence_proposed(slot(), second, TTL, LogIndex(6));
-    assert!(is_due_at(&mut timers, 1_050), "logging silence does not move the deadline");
+    assert!(is_due_at(&mut timers, 1_150), "logging silence does not move the deadline");
     assert_eq!(timers.poll_due(), Some(slot()));
 }
 
@@ -189,8 +200,8 @@ fn inherited_session_keeps_its_logged_silence() {
     let first = silence_due(&mut timers, 270).expect("a quarter of a TTL has elapsed");
     assert!((250..=270).contains(&first), "logged silence is not logged again: {first}");
     timers.on_silence_proposed(slot(), first, TTL, LogIndex(5));
-    assert!(!is_due_at(&mut timers, 400));
-    assert!(is_due_at(&mut timers, 450));
+    assert!(!is_due_at(&mut timers, 500));
+    assert!(is_due_at(&mut timers, 550));
     assert_eq!(timers.poll_due(), Some(slot()));
 }
 
@@ -198,7 +209,8 @@ fn inherited_session_keeps_its_logged_silence() {
 fn fully_silent_session_expires_only_after_barrier() {
     let mut timers = leading();
     timers.arm(slot(), PrincipalId::ANONYMOUS, TTL, Span::from_ms(60_000));
-    assert!(is_due_at(&mut timers, 50));
+    assert!(!is_due_at(&mut timers, 100), "silence does not shorten the margin");
+    assert!(is_due_at(&mut timers, 150));
     timers.on_attach(slot());
     assert_eq!(timers.poll_due(), None, "an attach during the barrier prevents expiry");
 }
@@ -264,7 +276,7 @@ fn principals_share_the_checks_equally() {
     for (ms, slot) in (0..CHECKS as u64).zip(slots) {
         timers.open(slot, PrincipalId(2), Span::from_ms(1_100 + ms / 20));
     }
-    (1..=40).for_each(|step| timers.on_step(Time(step * 50_000_000)));
+    (1..=45).for_each(|step| timers.on_step(Time(step * 50_000_000)));
     assert!(timers.collect_candidates());
     let due: Vec<_> = std::iter::from_fn(|| timers.poll_due()).collect();
     assert_eq!(

@@ -188,7 +188,7 @@ fn proxied_session_waits_for_every_skipped_proxy_and_no_client() {
     for proxy in [a, b] {
         harness.renew(proxy, &[(SHOP, session, 1)]);
     }
-    harness.advance(29_900);
+    harness.advance(30_900);
     harness.skipped = vec![a, b, client];
     harness.advance(1_000);
     for proxy in [b, a] {
