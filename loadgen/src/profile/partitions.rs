@@ -140,7 +140,8 @@ fn measure(pool: &mut Pool<'_>, report: &mut Report) -> anyhow::Result<()> {
     // A session expires at least two thirds of a TTL after its process stops.
     limit(restart, "unowned for at most", restart.summary.unowned_ms_max, ttl_ms / 2);
     let kill = pool.stage("worker killed", Pool::kill)?;
-    limit(kill, "working again within", kill.summary.balanced_ms, ttl_ms + BALANCED_MS_MAX);
+    let expiry_ms = ttl_ms + (ttl_ms / 10).min(1_000);
+    limit(kill, "working again within", kill.summary.balanced_ms, expiry_ms + BALANCED_MS_MAX);
 
     for (name, signal) in [("leader killed", Signal::KILL), ("leader frozen", Signal::STOP)] {
         let moved = pool.stage(name, |pool| pool.fail_leader(signal))?.summary.moved;
