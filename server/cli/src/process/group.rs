@@ -39,26 +39,42 @@ pub(crate) struct Group {
     /// The local deadline.
     deadline: Time,
     has_terminal: bool,
-    daemons: Daemons,
-    daemons_updated_at: Instant,
-    /// A release request has sent SIGTERM to the supervisor's session.
-    has_yielded: bool,
-    /// The command is being terminated, because the lock is lost or about to expire.
-    is_stopped: bool,
-    /// When all processes were first sent SIGTERM.
-    terminated_at: Option<Instant>,
-    killed_at: Option<Instant>,
-    /// The supervisor has given up waiting for SIGKILL to take effect.
-    may_be_running: bool,
-    /// When the leader's exit was detected.
-    ended_at: Option<Instant>,
-    is_linger_reported: bool,
-    is_detached_kill_reported: bool,
-    is_survivor_reported: bool,
-    /// A process that outlived the leader, cached to avoid a full scan.
-    waited_for: Option<i32>,
+    phase: Phase,
+    /// Set once the leader has exited, which it can do in any phase.
+    remainder: Option<Remainder>,
     /// Pending reports for the holder.
     pub(crate) reports: Vec<Report>,
+}
+
+/// How far the command's stop has progressed. A command can skip phases, but never returns to an earlier one.
+enum Phase {
+    /// No stop has begun, so the supervisor still looks for daemons.
+    Running { daemons: Daemons, updated_at: Instant },
+    /// The command was asked to stop. Its remaining processes get SIGTERM once the leader has exited.
+    Stopping {
+        /// A release request has sent SIGTERM to the supervisor's session.
+        has_yielded: bool,
+    },
+    /// All processes were sent SIGTERM.
+    Terminated {
+        at: Instant,
+        /// The lock is about to expire, or its holder has exited.
+        is_expiring: bool,
+        is_detached_kill_reported: bool,
+    },
+    /// All processes were sent SIGKILL.
+    Killed { at: Instant, is_terminated: bool, is_survivor_reported: bool },
+    /// The supervisor has given up waiting for SIGKILL to take effect.
+    Abandoned,
+}
+
+/// The wait for the processes that outlive the leader.
+struct Remainder {
+    /// When the leader's exit was detected.
+    since: Instant,
+    /// One of the processes, cached to avoid a full scan.
+    waited_for: Option<i32>,
+    is_reported: bool,
 }
 
 /// The processes that get SIGTERM.
@@ -83,18 +99,8 @@ impl Group {
             reaped: None,
             deadline,
             has_terminal: false,
-            daemons: Daemons::default(),
-            daemons_updated_at: Instant::now(),
-            has_yielded: false,
-            is_stopped: false,
-            terminated_at: None,
-            killed_at: None,
-            may_be_running: false,
-            ended_at: None,
-            is_linger_reported: false,
-            is_detached_kill_reported: false,
-            is_survivor_reported: false,
-            waited_for: None,
+            phase: Phase::Running { daemons: Daemons::default(), updated_at: Instant::now() },
+            remainder: None,
             reports: Vec::new(),
         })
     }
@@ -107,7 +113,7 @@ impl Group {
     /// have exited or are unkillable.
     pub(crate) fn poll(&mut self) -> Option<Duration> {
         self.check_leader();
-        if !self.is_stopping() && self.daemons_updated_at.elapsed() >= POLL_INTERVAL {
+        if matches!(self.phase, Phase::Running { updated_at, .. } if updated_at.elapsed() >= POLL_INTERVAL) {
             self.update_daemons();
         }
         if self.is_finished() {
@@ -130,7 +136,9 @@ impl Group {
             }
             Some(Request::Yield) => {
                 self.begin_stop();
-                self.has_yielded = true;
+                if let Phase::Stopping { has_yielded } = &mut self.phase {
+                    *has_yielded = true;
+                }
                 self.terminate(Recipients::OwnSession);
             }
             Some(Request::Kill) => self.kill(),
@@ -164,21 +172,25 @@ impl Group {
 
     /// Sends SIGTERM to all processes, once. Those that remain at the deadline are killed.
     pub(crate) fn stop(&mut self, reason: &str) {
-        if !std::mem::replace(&mut self.is_stopped, true) {
-            let left = clock::until(self.deadline);
-            self.notify(format!("{reason}; sending SIGTERM to the command, SIGKILL in {left:.1?}"));
-            self.begin_stop();
-            self.terminate(Recipients::All);
+        if self.is_stopped() {
+            return;
+        }
+        let left = clock::until(self.deadline);
+        self.notify(format!("{reason}; sending SIGTERM to the command, SIGKILL in {left:.1?}"));
+        self.begin_stop();
+        self.terminate(Recipients::All);
+        if let Phase::Terminated { is_expiring, .. } = &mut self.phase {
+            *is_expiring = true;
         }
     }
 
     /// Returns the final report, once [`Group::poll`] has returned `None`.
     pub(crate) fn outcome(&self) -> Report {
-        if self.may_be_running {
+        if matches!(self.phase, Phase::Abandoned) {
             return Report::MayBeRunning;
         }
         let is_interrupted = self.terminating_signal() == Some(Signal::INT);
-        Report::Ended { code: self.code(), is_interrupted, is_stopped: self.is_stopped }
+        Report::Ended { code: self.code(), is_interrupted, is_stopped: self.is_stopped() }
     }
 
     pub(crate) fn reap(&mut self) {
@@ -193,10 +205,10 @@ impl Group {
             self.begin_stop();
         }
         match signal {
-            Signal::TERM if self.ended_at.is_some() => return self.terminate(Recipients::All),
+            Signal::TERM if self.remainder.is_some() => return self.terminate(Recipients::All),
             // In a script or pipeline, Ctrl-C arrives here. A terminal would send it to the whole group.
             Signal::INT | Signal::QUIT => self.signal_group(signal),
-            _ if self.ended_at.is_some() => self.signal_group(signal),
+            _ if self.remainder.is_some() => self.signal_group(signal),
             _ => send_signal(self.id(), signal),
         }
         // A stopped process does not handle a signal until it is continued.
@@ -205,73 +217,95 @@ impl Group {
         }
     }
 
-    /// Returns whether the command was asked to stop, so that its descendants in other sessions count too.
-    fn is_stopping(&self) -> bool {
-        matches!(self.tree.spared, Spared::Daemons(_))
+    /// Returns whether the command is being ended because the lock is lost or about to expire.
+    fn is_stopped(&self) -> bool {
+        match self.phase {
+            Phase::Running { .. } | Phase::Stopping { .. } => false,
+            Phase::Terminated { is_expiring, .. } => is_expiring,
+            Phase::Killed { .. } | Phase::Abandoned => true,
+        }
     }
 
     /// Decides which daemons to spare. Call this before sending a signal that stops the command.
     fn begin_stop(&mut self) {
         self.settle_daemons();
-        if !self.is_stopping() {
-            self.tree.spared = Spared::Daemons(self.daemons.settled());
+        self.enter_stopping();
+    }
+
+    /// From now on, descendants in other sessions belong to the command, except for the settled daemons.
+    fn enter_stopping(&mut self) {
+        if let Phase::Running { daemons, .. } = &self.phase {
+            self.tree.spared = Spared::Daemons(daemons.settled());
+            self.phase = Phase::Stopping { has_yielded: false };
         }
     }
 
     fn settle_daemons(&mut self) {
         self.check_leader();
-        if !self.is_stopping() {
-            self.update_daemons();
-            self.daemons.settle();
+        self.update_daemons();
+        if let Phase::Running { daemons, .. } = &mut self.phase {
+            daemons.settle();
         }
     }
 
     fn update_daemons(&mut self) {
-        self.daemons_updated_at = Instant::now();
+        let Phase::Running { daemons, updated_at } = &mut self.phase else { return };
+        *updated_at = Instant::now();
         if self.options.is_subreaper {
-            self.reports.extend(self.daemons.update().map(Report::Daemons));
+            self.reports.extend(daemons.update().map(Report::Daemons));
         }
     }
 
     /// Detects the leader's exit without reaping it, so that its group continues to exist.
     fn check_leader(&mut self) {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        if self.ended_at.is_some() || matches!(waitid(WaitId::Pid(self.id), options), Ok(None)) {
+        if self.remainder.is_some() || matches!(waitid(WaitId::Pid(self.id), options), Ok(None)) {
             return;
         }
-        self.ended_at = Some(Instant::now());
+        self.remainder = Some(Remainder { since: Instant::now(), waited_for: None, is_reported: false });
         // The signal need not have passed through the holder: a terminal sends Ctrl-C to the command itself.
         let is_stop = |signal| FORWARDED_SIGNALS.contains(&signal);
-        if !self.is_stopping() && self.terminating_signal().is_some_and(is_stop) {
-            self.tree.spared = Spared::Daemons(self.daemons.settled());
+        if self.terminating_signal().is_some_and(is_stop) {
+            self.enter_stopping();
         }
     }
 
     /// Ends the processes that a stopped command has left behind.
     fn end_remainder(&mut self) {
-        match self.terminated_at {
+        match &mut self.phase {
             // Some programs abort their shutdown at a second SIGTERM.
-            None if self.is_stopping() && self.ended_at.is_some() => {
-                self.terminate(if self.has_yielded { Recipients::OtherSessions } else { Recipients::All });
+            Phase::Stopping { has_yielded: true } if self.remainder.is_some() => {
+                self.terminate(Recipients::OtherSessions);
             }
-            Some(time) if time.elapsed() >= self.options.ttl && self.killed_at.is_none() => {
+            Phase::Stopping { .. } | Phase::Killed { is_terminated: false, .. }
+                if self.remainder.is_some() =>
+            {
+                self.terminate(Recipients::All);
+            }
+            Phase::Terminated { at, is_detached_kill_reported, .. } if at.elapsed() >= self.options.ttl => {
                 let killed = self.tree.kill_detached();
-                if !killed.is_empty() && !std::mem::replace(&mut self.is_detached_kill_reported, true) {
+                if !killed.is_empty() && !std::mem::replace(is_detached_kill_reported, true) {
                     self.notify(format!(
                         "sending SIGKILL to orphans in other sessions, and holding the lock until they exit: {}",
                         Process::describe_all(&killed)
                     ));
                 }
             }
-            Some(_) | None => {}
+            _ => {}
         }
     }
 
     /// Sends SIGTERM, and SIGCONT because a stopped process would not handle it.
     fn terminate(&mut self, recipients: Recipients) {
-        let is_repeated = self.terminated_at.is_some();
-        if recipients != Recipients::OwnSession {
-            self.terminated_at.get_or_insert_with(Instant::now);
+        let is_repeated =
+            matches!(self.phase, Phase::Terminated { .. } | Phase::Killed { is_terminated: true, .. });
+        if recipients != Recipients::OwnSession && !is_repeated {
+            if let Phase::Killed { is_terminated, .. } = &mut self.phase {
+                *is_terminated = true;
+            } else {
+                let at = Instant::now();
+                self.phase = Phase::Terminated { at, is_expiring: false, is_detached_kill_reported: false };
+            }
         }
         if recipients != Recipients::OtherSessions {
             self.signal_group(Signal::TERM);
@@ -324,30 +358,34 @@ impl Group {
     }
 
     fn kill(&mut self) {
-        self.is_stopped = true;
-        self.killed_at.get_or_insert_with(Instant::now);
         self.begin_stop();
+        if !matches!(self.phase, Phase::Killed { .. }) {
+            let is_terminated = matches!(self.phase, Phase::Terminated { .. });
+            self.phase = Phase::Killed { at: Instant::now(), is_terminated, is_survivor_reported: false };
+        }
         self.tree.kill();
     }
 
     /// Sends any signal that the deadline requires, and returns the time until the next check.
     fn enforce_deadline(&mut self) -> Duration {
-        let kill_in = self.kill_in();
-        if kill_in.is_zero() || self.killed_at.is_some() {
-            if self.killed_at.is_none() {
-                self.notify("lease not renewed before its deadline; killing the command".to_owned());
-            }
+        if let Phase::Killed { at, .. } = self.phase {
             // Repeat the kill in case it raced with a fork.
             self.kill();
-            return kill_poll_interval(self.killed_at.map_or(Duration::ZERO, |time| time.elapsed()));
+            return kill_poll_interval(at.elapsed());
+        }
+        let kill_in = self.kill_in();
+        if kill_in.is_zero() {
+            self.notify("lease not renewed before its deadline; killing the command".to_owned());
+            self.kill();
+            return EXIT_POLL_INTERVAL;
         }
         let term_in = kill_in.saturating_sub(self.options.margin);
         if term_in.is_zero() {
             self.stop("the lock is about to expire");
         }
-        let interval = if self.ended_at.is_some() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL };
+        let interval = if self.remainder.is_some() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL };
         // Read the clock again, because `stop` scans `/proc`, which is slow on a busy host.
-        interval.min(if self.is_stopped { self.kill_in() } else { term_in })
+        interval.min(if self.is_stopped() { self.kill_in() } else { term_in })
     }
 
     /// Returns the time until SIGKILL is due.
@@ -357,48 +395,46 @@ impl Group {
 
     /// Returns whether all processes have exited or are unkillable. Reports lingering processes once.
     fn is_finished(&mut self) -> bool {
-        if self.ended_at.is_some()
-            && !self.has_remaining_processes()
-            && !(self.has_hidden && self.has_hidden_members())
-        {
+        if !self.has_remaining_processes() && !(self.has_hidden && self.has_hidden_members()) {
             return true;
         }
-        if let Some(killed_at) = self.killed_at {
-            if killed_at.elapsed() > KILL_TIMEOUT {
+        if let Phase::Killed { at, is_survivor_reported, .. } = &mut self.phase {
+            if at.elapsed() > KILL_TIMEOUT {
                 let survivors = Process::describe_all(&self.tree.remaining());
                 self.notify(format!(
                     "cannot confirm that SIGKILL has ended {survivors} (process group {})",
                     self.id
                 ));
-                self.may_be_running = true;
-            } else if !self.is_survivor_reported && killed_at.elapsed() > KILL_NOTICE_DELAY {
-                self.is_survivor_reported = true;
+                self.phase = Phase::Abandoned;
+            } else if at.elapsed() > KILL_NOTICE_DELAY && !std::mem::replace(is_survivor_reported, true) {
                 self.notify(survivor_notice(&self.tree.remaining()));
             }
-        } else if !self.is_linger_reported
-            && self.ended_at.is_some_and(|at| at.elapsed() > LINGER_NOTICE_DELAY)
+        } else if let Some(remainder) = &mut self.remainder
+            && remainder.since.elapsed() > LINGER_NOTICE_DELAY
+            && !std::mem::replace(&mut remainder.is_reported, true)
         {
-            self.is_linger_reported = true;
             self.notify(format!(
                 "the command exited but left processes running; holding the lock for {}",
                 Process::describe_all(&self.tree.remaining())
             ));
         }
-        self.may_be_running
+        matches!(self.phase, Phase::Abandoned)
     }
 
     /// Returns whether a visible process or an orphan remains. Scans `/proc` only when necessary, because a
     /// host may run thousands of processes.
     fn has_remaining_processes(&mut self) -> bool {
+        let Some(remainder) = &mut self.remainder else { return true };
+        let is_stopping = !matches!(self.phase, Phase::Running { .. });
         // A process that has moved to another session is a daemon now, unless the command is being stopped.
         let is_member = |(_, stat): (Process, ProcessStat)| {
-            !stat.is_dead && (self.is_stopping() || Some(stat.session) == session_of(own_pid()))
+            !stat.is_dead && (is_stopping || Some(stat.session) == session_of(own_pid()))
         };
-        if self.waited_for.and_then(process).is_some_and(is_member) {
+        if remainder.waited_for.and_then(process).is_some_and(is_member) {
             return true;
         }
         let remaining = self.tree.remaining();
-        self.waited_for = remaining.first().map(|member| member.pid);
+        remainder.waited_for = remaining.first().map(|member| member.pid);
         !remaining.is_empty()
     }
 
