@@ -24,7 +24,7 @@ use super::outage;
 use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::{defer_stderr, print_stderr};
-use crate::process::child::{self, Lease, RunError, Task};
+use crate::process::child::{self, Holds, RunError, Task};
 use crate::process::process_tree::proc_matches_pid_namespace;
 use crate::process::reexec::exit_with_sigint;
 use crate::process::signals::ForwardedSignals;
@@ -147,7 +147,7 @@ pub(crate) async fn elect(args: ElectArgs) -> Result<u8, Error> {
 }
 
 /// A set of locks is valid until the earliest deadline.
-impl Lease for Vec<Hold> {
+impl Holds for Vec<Hold> {
     fn is_release_requested(&self) -> bool {
         self.iter().any(Hold::is_release_requested)
     }

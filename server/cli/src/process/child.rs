@@ -45,8 +45,8 @@ const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for the client to report why a lock was lost.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The lock under which a command runs.
-pub(crate) trait Lease {
+/// The holds under which a command runs.
+pub(crate) trait Holds {
     /// Returns the time until which the lock is held without further renewals, or 0 once it is lost.
     fn safe_until(&self) -> Time;
     /// Resolves when the lock is permanently lost.
@@ -55,7 +55,7 @@ pub(crate) trait Lease {
     fn is_release_requested(&self) -> bool;
 }
 
-/// A command to run under a lease.
+/// A command to run under locks.
 pub(crate) struct Task {
     /// The command and its arguments.
     pub(crate) command: Vec<OsString>,
@@ -99,18 +99,18 @@ impl From<io::Error> for RunError {
     }
 }
 
-/// Runs a command under a lease until all of its processes have exited.
+/// Runs a command under locks until all of its processes have exited.
 pub(crate) async fn run(
     task: &Task,
-    lease: &impl Lease,
+    holds: &impl Holds,
     forwarded: &mut ForwardedSignals,
 ) -> Result<Outcome, RunError> {
     let started = Instant::now();
     loop {
-        match attempt(task, lease, forwarded).await {
+        match attempt(task, holds, forwarded).await {
             Err(RunError::Start(error)) if is_shortage(&error) && started.elapsed() < SHORTAGE_TIMEOUT => {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                check_start(task.margin, lease, forwarded)?;
+                check_start(task.margin, holds, forwarded)?;
             }
             outcome => return outcome,
         }
@@ -120,13 +120,13 @@ pub(crate) async fn run(
 /// Fails if the command must no longer start.
 fn check_start(
     margin: Duration,
-    lease: &impl Lease,
+    holds: &impl Holds,
     forwarded: &mut ForwardedSignals,
 ) -> Result<(), RunError> {
     if let Some(signal) = forwarded.cancelled().now_or_never() {
         return Err(RunError::Cancelled(signal));
     }
-    if clock::until(lease.safe_until()) <= margin {
+    if clock::until(holds.safe_until()) <= margin {
         return Err(RunError::TooLate);
     }
     Ok(())
@@ -134,11 +134,11 @@ fn check_start(
 
 async fn attempt(
     task: &Task,
-    lease: &impl Lease,
+    holds: &impl Holds,
     forwarded: &mut ForwardedSignals,
 ) -> Result<Outcome, RunError> {
     let (mut supervisor, stream) = start(task).await?;
-    let outcome = monitor(stream, task.margin, lease, forwarded).await;
+    let outcome = monitor(stream, task.margin, holds, forwarded).await;
     let _ = supervisor.wait();
     outcome
 }
@@ -203,14 +203,14 @@ async fn start(task: &Task) -> io::Result<(Child, UnixStream)> {
 async fn monitor(
     stream: UnixStream,
     margin: Duration,
-    lease: &impl Lease,
+    holds: &impl Holds,
     forwarded: &mut ForwardedSignals,
 ) -> Result<Outcome, RunError> {
-    check_start(margin, lease, forwarded)?;
+    check_start(margin, holds, forwarded)?;
     let supervisor = socket_peercred(&stream).map_err(io::Error::from)?.pid;
     let (reports, mut requests) = stream.into_split();
     let mut reports = BufReader::new(reports).lines();
-    let lost = lease.lost();
+    let lost = holds.lost();
     tokio::pin!(lost);
     let mut sent_deadline = Time(0);
     let mut is_lost = false;
@@ -231,14 +231,14 @@ async fn monitor(
                 request(&mut requests, Request::HasTerminal).await;
             }
         }
-        let until = lease.safe_until();
+        let until = holds.safe_until();
         if until != sent_deadline {
             sent_deadline = until;
             // The supervisor would blame a deadline of 0 on a missed renewal.
             request(&mut requests, if until == Time(0) { Request::Kill } else { Request::Deadline(until) })
                 .await;
         }
-        if !has_yielded && lease.is_release_requested() {
+        if !has_yielded && holds.is_release_requested() {
             has_yielded = true;
             request(&mut requests, Request::Yield).await;
             print_stderr(
@@ -405,19 +405,19 @@ mod tests {
     use super::super::supervisor::{SupervisorOptions, supervise};
     use super::*;
 
-    struct FakeLease {
+    struct FakeHolds {
         safe_until: AtomicU64,
         lost: watch::Sender<Option<LossReason>>,
     }
 
-    impl FakeLease {
+    impl FakeHolds {
         fn expire_in(&self, ms: u64) {
             self.safe_until.store(clock::now().plus_ms(ms).0, Ordering::Relaxed);
         }
 
-        fn lasting(ms: u64) -> FakeLease {
+        fn lasting(ms: u64) -> FakeHolds {
             let until = clock::now().plus_ms(ms);
-            FakeLease { safe_until: AtomicU64::new(until.0), lost: watch::Sender::new(None) }
+            FakeHolds { safe_until: AtomicU64::new(until.0), lost: watch::Sender::new(None) }
         }
     }
 
@@ -446,19 +446,19 @@ mod tests {
     async fn run_script(
         directory: &Path,
         mut task: Task,
-        on_ready: impl AsyncFnOnce(&FakeLease),
-    ) -> (Outcome, FakeLease) {
+        on_ready: impl AsyncFnOnce(&FakeHolds),
+    ) -> (Outcome, FakeHolds) {
         task.command.current_dir(directory);
-        let lease = FakeLease::lasting(60_000);
+        let holds = FakeHolds::lasting(60_000);
         let mut forwarded = ForwardedSignals::new().unwrap();
-        let (outcome, ()) = tokio::join!(run(task, &lease, &mut forwarded), async {
+        let (outcome, ()) = tokio::join!(run(task, &holds, &mut forwarded), async {
             created(&directory.join("ready")).await;
-            on_ready(&lease).await;
+            on_ready(&holds).await;
         });
-        (outcome.unwrap(), lease)
+        (outcome.unwrap(), holds)
     }
 
-    impl Lease for FakeLease {
+    impl Holds for FakeHolds {
         fn is_release_requested(&self) -> bool {
             false
         }
@@ -491,12 +491,12 @@ mod tests {
     /// Runs the supervisor in-process.
     async fn run(
         Task { command, margin }: Task,
-        lease: &FakeLease,
+        holds: &FakeHolds,
         forwarded: &mut ForwardedSignals,
     ) -> Result<Outcome, RunError> {
         let (local, remote) = UnixStream::pair()?;
         let (outcome, supervised) = tokio::join!(
-            monitor(local, margin, lease, forwarded),
+            monitor(local, margin, holds, forwarded),
             supervise(remote, command, options(margin))
         );
         supervised?;
@@ -507,7 +507,7 @@ mod tests {
     async fn command_sees_token_and_exit_code_is_returned() {
         let outcome = run(
             shell("exit $LOCKSTEP_TOKEN", 100),
-            &FakeLease::lasting(60_000),
+            &FakeHolds::lasting(60_000),
             &mut ForwardedSignals::new().unwrap(),
         )
         .await
@@ -517,7 +517,7 @@ mod tests {
             Outcome { code: 7, is_interrupted: false, is_stopped: false, has_yielded: false }
         );
         let outcome =
-            run(shell("kill -9 $$", 100), &FakeLease::lasting(60_000), &mut ForwardedSignals::new().unwrap())
+            run(shell("kill -9 $$", 100), &FakeHolds::lasting(60_000), &mut ForwardedSignals::new().unwrap())
                 .await
                 .unwrap();
         assert_eq!(
@@ -530,10 +530,10 @@ mod tests {
     async fn sigterm_is_sent_one_margin_before_deadline() {
         let directory = tempfile::tempdir().unwrap();
         let task = shell("trap 'exit 9' TERM; : > ready; while :; do sleep 0.01; done", 30_000);
-        let (outcome, lease) =
-            run_script(directory.path(), task, async |lease| lease.expire_in(30_600)).await;
+        let (outcome, holds) =
+            run_script(directory.path(), task, async |holds| holds.expire_in(30_600)).await;
         assert_eq!(outcome, Outcome { code: 9, is_interrupted: false, is_stopped: true, has_yielded: false });
-        let left = clock::until(lease.safe_until());
+        let left = clock::until(holds.safe_until());
         let delay = Duration::from_secs(30).checked_sub(left).expect("SIGTERM was sent early");
         assert!(delay <= latency_limit(Duration::from_secs(5)), "{delay:?}");
     }
@@ -543,30 +543,30 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let activity = directory.path().join("ready");
         let task = shell("trap '' TERM; (while :; do echo x >> ready; sleep 0.01; done) & wait", 200);
-        let (outcome, lease) = run_script(directory.path(), task, async |lease| lease.expire_in(700)).await;
+        let (outcome, holds) = run_script(directory.path(), task, async |holds| holds.expire_in(700)).await;
         assert_eq!(
             outcome,
             Outcome { code: 137, is_interrupted: false, is_stopped: true, has_yielded: false }
         );
-        assert_last_write_by(&activity, lease.safe_until(), 100);
+        assert_last_write_by(&activity, holds.safe_until(), 100);
         let size = std::fs::metadata(&activity).unwrap().len();
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(std::fs::metadata(&activity).unwrap().len(), size, "grandchild is still running");
     }
 
     #[tokio::test]
-    async fn command_keeps_running_while_lease_is_renewed() {
+    async fn command_keeps_running_while_hold_is_renewed() {
         // Without renewals, SIGTERM would arrive after 1.8 s.
-        let lease = FakeLease::lasting(2_000);
+        let holds = FakeHolds::lasting(2_000);
         let renew = async {
             for _ in 0..400 {
                 tokio::time::sleep(Duration::from_millis(50)).await;
-                lease.expire_in(latency_limit(Duration::from_secs(2)).as_secs() * 1_000);
+                holds.expire_in(latency_limit(Duration::from_secs(2)).as_secs() * 1_000);
             }
         };
         let mut forwarded = ForwardedSignals::new().unwrap();
         let outcome = tokio::select! {
-            outcome = run(shell("sleep 2.2; exit 3", 200), &lease, &mut forwarded) => outcome,
+            outcome = run(shell("sleep 2.2; exit 3", 200), &holds, &mut forwarded) => outcome,
             () = renew => panic!("the command did not exit"),
         };
         assert_eq!(
@@ -578,8 +578,8 @@ mod tests {
     #[tokio::test]
     async fn lost_lock_kills_command_immediately() {
         let directory = tempfile::tempdir().unwrap();
-        let lose = async |lease: &FakeLease| {
-            lease.lost.send_replace(Some(LossReason::Ended(EndReason::Revoked)));
+        let lose = async |holds: &FakeHolds| {
+            holds.lost.send_replace(Some(LossReason::Ended(EndReason::Revoked)));
         };
         let script =
             format!("trap '' TERM; : > ready; sleep {}", latency_limit(Duration::from_secs(5)).as_secs());
@@ -597,12 +597,12 @@ mod tests {
         let done = directory.path().join("done");
         let slow = "trap 'sleep 0.4; touch done; exit' TERM; : > ready; while :; do sleep 0.01; done";
         let task = shell(&format!("sh -c \"{slow}\"; true"), 10_000);
-        let (outcome, _) = run_script(directory.path(), task, async |lease| lease.expire_in(10_000)).await;
+        let (outcome, _) = run_script(directory.path(), task, async |holds| holds.expire_in(10_000)).await;
         assert!(outcome.is_stopped && done.exists(), "{outcome:?}: killed before it finished shutting down");
 
         let task = shell(&format!("(sleep 0.5; touch {}2) & exit 3", done.display()), 100);
         let outcome =
-            run(task, &FakeLease::lasting(60_000), &mut ForwardedSignals::new().unwrap()).await.unwrap();
+            run(task, &FakeHolds::lasting(60_000), &mut ForwardedSignals::new().unwrap()).await.unwrap();
         assert_eq!(
             outcome,
             Outcome { code: 3, is_interrupted: false, is_stopped: false, has_yielded: false }
@@ -642,7 +642,7 @@ mod tests {
     async fn missing_command_is_an_error() {
         let task = Task { command: Command::new("/nonexistent/command"), margin: Duration::from_millis(100) };
         let error =
-            run(task, &FakeLease::lasting(60_000), &mut ForwardedSignals::new().unwrap()).await.unwrap_err();
+            run(task, &FakeHolds::lasting(60_000), &mut ForwardedSignals::new().unwrap()).await.unwrap_err();
         assert!(
             matches!(&error, RunError::Start(error) if error.kind() == io::ErrorKind::NotFound),
             "{error:?}"

@@ -150,7 +150,7 @@ impl Group {
         }
     }
 
-    /// Reaps orphans. Continues a command that was suspended from the terminal, since its lease keeps running.
+    /// Reaps orphans. Continues a command that was suspended from the terminal, since it keeps its hold meanwhile.
     pub(crate) fn on_sigchld(&mut self) {
         if self.options.is_subreaper {
             reap_children(self.id);
@@ -375,7 +375,7 @@ impl Group {
         }
         let kill_in = self.kill_in();
         if kill_in.is_zero() {
-            self.notify("lease not renewed before its deadline; killing the command".to_owned());
+            self.notify("the hold has reached its local deadline; killing the command".to_owned());
             self.kill();
             return EXIT_POLL_INTERVAL;
         }
