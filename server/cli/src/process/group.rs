@@ -63,7 +63,7 @@ enum Phase {
         is_detached_kill_reported: bool,
     },
     /// All processes were sent SIGKILL.
-    Killed { at: Instant, is_terminated: bool, is_survivor_reported: bool },
+    Killed { at: Instant, is_survivor_reported: bool },
     /// The supervisor has given up waiting for SIGKILL to take effect.
     Abandoned,
 }
@@ -274,13 +274,9 @@ impl Group {
     fn end_remainder(&mut self) {
         match &mut self.phase {
             // Some programs abort their shutdown at a second SIGTERM.
-            Phase::Stopping { has_yielded: true } if self.remainder.is_some() => {
-                self.terminate(Recipients::OtherSessions);
-            }
-            Phase::Stopping { .. } | Phase::Killed { is_terminated: false, .. }
-                if self.remainder.is_some() =>
-            {
-                self.terminate(Recipients::All);
+            Phase::Stopping { has_yielded } if self.remainder.is_some() => {
+                let recipients = if *has_yielded { Recipients::OtherSessions } else { Recipients::All };
+                self.terminate(recipients);
             }
             Phase::Terminated { at, is_detached_kill_reported, .. } if at.elapsed() >= self.options.ttl => {
                 let killed = self.tree.kill_detached();
@@ -297,15 +293,10 @@ impl Group {
 
     /// Sends SIGTERM, and SIGCONT because a stopped process would not handle it.
     fn terminate(&mut self, recipients: Recipients) {
-        let is_repeated =
-            matches!(self.phase, Phase::Terminated { .. } | Phase::Killed { is_terminated: true, .. });
+        let is_repeated = !matches!(self.phase, Phase::Stopping { .. });
         if recipients != Recipients::OwnSession && !is_repeated {
-            if let Phase::Killed { is_terminated, .. } = &mut self.phase {
-                *is_terminated = true;
-            } else {
-                let at = Instant::now();
-                self.phase = Phase::Terminated { at, is_expiring: false, is_detached_kill_reported: false };
-            }
+            let at = Instant::now();
+            self.phase = Phase::Terminated { at, is_expiring: false, is_detached_kill_reported: false };
         }
         if recipients != Recipients::OtherSessions {
             self.signal_group(Signal::TERM);
@@ -360,8 +351,7 @@ impl Group {
     fn kill(&mut self) {
         self.begin_stop();
         if !matches!(self.phase, Phase::Killed { .. }) {
-            let is_terminated = matches!(self.phase, Phase::Terminated { .. });
-            self.phase = Phase::Killed { at: Instant::now(), is_terminated, is_survivor_reported: false };
+            self.phase = Phase::Killed { at: Instant::now(), is_survivor_reported: false };
         }
         self.tree.kill();
     }
@@ -398,7 +388,7 @@ impl Group {
         if !self.has_remaining_processes() && !(self.has_hidden && self.has_hidden_members()) {
             return true;
         }
-        if let Phase::Killed { at, is_survivor_reported, .. } = &mut self.phase {
+        if let Phase::Killed { at, is_survivor_reported } = &mut self.phase {
             if at.elapsed() > KILL_TIMEOUT {
                 let survivors = Process::describe_all(&self.tree.remaining());
                 self.notify(format!(
