@@ -30,6 +30,8 @@ interface Claim {
   requestId: number;
   hold?: Hold;
   maxHold?: Deadline;
+  /** Whether a repeat of the acquire is asking for the rest of the max-hold. */
+  isConfirming?: boolean;
   /** The session's change counter, as last seen before the cluster confirmed this claim's state. */
   changeCounter: string;
 }
@@ -102,7 +104,7 @@ export class Session {
     const scope = new Scope(caller, this.#life);
     try {
       const deadline = this.#deadline ?? (await this.#awaitOpen(request, scope));
-      const { body, sentAt } = await this.#send(claim, scope, onRetry);
+      const { body, sentAt } = await this.#send(claim, scope, { onRetry, batcher: this.#acquires });
       if (!body.grant) return missOf(body.outcome);
       if (deadline.hasPassed) this.end(NOT_RENEWED);
       scope.throwIfAborted();
@@ -192,13 +194,13 @@ export class Session {
   }
 
   /** Paces a burst, and numbers each request as it is first sent, so that few overtake each other. */
-  #send(claim: Claim, scope: Scope, onRetry?: () => void) {
+  #send(claim: Claim, scope: Scope, options?: Pick<CallOptions, "onRetry" | "batcher">) {
     const identity = () => {
       claim.requestId ||= ++this.#lastRequestId;
       return { session: this.#handle, request_id: claim.requestId };
     };
     return this.#transit.run(scope, () =>
-      claim.request.poll(this.#transport, "acquire", identity, scope, { onRetry, batcher: this.#acquires }),
+      claim.request.poll(this.#transport, "acquire", identity, scope, options),
     );
   }
 
@@ -211,17 +213,32 @@ export class Session {
       const dueAtMs = lastSentAt.monotonicMs + this.#transport.settings.ttlMs / 3;
       if (!deadline.isInDoubt) await waitAtMost(dueAtMs - performance.now(), woken);
       this.#life.throwIfAborted();
-      const doubted = [...this.#claims].filter((claim) => claim.maxHold?.isInDoubt);
       const { body, sentAt } = await this.#call("keep-alive", {});
       lastSentAt = sentAt;
       deadline.extend(validUntil(sentAt, body));
       this.#changeCounter = body.change_counter;
-      for (const { changeCounter, maxHold } of doubted) {
-        // The counter would have changed if the cluster had ended the hold.
-        if (changeCounter === body.change_counter) maxHold?.confirm(sentAt);
+      for (const claim of this.#claims) {
+        if (claim.maxHold?.isInDoubt) void this.#confirmMaxHold(claim, claim.maxHold);
       }
       // After another failure, the next keep-alive repeats the refresh.
       this.#refresh().catch((error) => this.#endIfGone(error));
+    }
+  }
+
+  /** A keep-alive does not say how much of a max-hold is left, but a repeat of the acquire does. */
+  async #confirmMaxHold(claim: Claim, maxHold: Deadline): Promise<void> {
+    if (claim.isConfirming || !claim.hold || maxHold.hasPassed) return;
+    claim.isConfirming = true;
+    const scope = new Scope(claim.hold.ended);
+    try {
+      // It is sent alone, because the request ids in a batch must increase.
+      const { body, sentAt } = await this.#send(claim, scope);
+      if (body.grant) maxHold.extend(validUntil(sentAt, body.grant));
+    } catch {
+      // The doubt remains. If the hold or session has ended, a keep-alive finds that out.
+    } finally {
+      scope.close();
+      claim.isConfirming = false;
     }
   }
 

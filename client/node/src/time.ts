@@ -56,11 +56,6 @@ export class Deadline {
     this.#at = { monotonicMs: Math.max(this.#at.monotonicMs, at.monotonicMs), wallMs: at.wallMs };
   }
 
-  /** Ends a doubt without extending the deadline: the cluster had not reached it at `sentAt`, so the wall clock was set. */
-  confirm(sentAt: Instant): void {
-    this.#at = after(sentAt, this.#at.monotonicMs - sentAt.monotonicMs);
-  }
-
   stop(): void {
     clearTimeout(this.#timer);
   }

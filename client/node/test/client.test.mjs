@@ -488,6 +488,25 @@ test("a suspend past maxHoldMs gives no fence, although the session survives", a
   assert.match(lock.signal.reason.message, /maxHoldMs/);
 });
 
+test("a hold that is confirmed after a suspend ends before the next grant", async (t) => {
+  const { client, name } = setUp(t, { ttlMs: 60_000 });
+  const lock = await client.acquire(name, { maxHoldMs: 5_000 });
+  const next = setUp(t, { ttlMs: 60_000 }).client.acquire(name);
+  const suspendMs = 2_000;
+  await sleep(suspendMs);
+  const monotonicNow = performance.now.bind(performance);
+  t.mock.method(performance, "now", () => monotonicNow() - suspendMs);
+  // Without this step, the doubt would begin only milliseconds before the cluster ends the hold.
+  const wallNow = Date.now;
+  t.mock.method(Date, "now", () => wallNow() + 10_000);
+  assert.throws(() => lock.fence, UnavailableError);
+  await until(() => lock.isHeld);
+  await next;
+  assert.equal(lock.isHeld, false);
+  await until(() => !lock.isHeld && lock.signal.aborted);
+  assert.match(lock.signal.reason.message, /maxHoldMs/);
+});
+
 test("a step of the wall clock ends neither a hold with maxHoldMs nor a campaign", async (t) => {
   const { client, name } = setUp(t, { ttlMs: 60_000 });
   const realNow = Date.now;

@@ -36,6 +36,17 @@ for (const kind of ["fake", "real"]) {
     assert.ok((await next) > fence);
   });
 
+  test(`${kind}: holds with maxHoldMs are confirmed after a step of the wall clock`, async (t) => {
+    const { client, name } = setUp(t, kind);
+    const options = { mode: "shared", maxHoldMs: 600_000, timeoutMs: 5_000 };
+    const locks = await Promise.all(Array.from({ length: 100 }, () => client.acquire(name, options)));
+    await locks[0].setValue("changed");
+    const wallNow = Date.now;
+    t.mock.method(Date, "now", () => wallNow() + 3_600_000);
+    await until(() => locks.every((lock) => lock.isHeld));
+    assert.equal((await client.get(name)).holderCount, locks.length);
+  });
+
   test(`${kind}: readers share a fence, and permits have slots`, async (t) => {
     const { client, name } = setUp(t, kind);
     const reader = await client.acquire(name, { mode: "shared" });

@@ -85,6 +85,7 @@ export class FakeTransport extends Transport {
         return {};
       case "acquire":
       case "acquire-lease":
+        if (claim?.held) return { outcome: "OUTCOME_GRANTED", grant: toGrant(claim.held, performance.now()) };
         return this.#acquire(fields);
       case "cancel":
         if (claim) this.#remove(claim);
