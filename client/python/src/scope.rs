@@ -21,6 +21,7 @@ type Release = Box<dyn FnOnce() + Send>;
 pub(crate) struct Scope {
     release: Slot<Local<Slot<Release>>>,
     is_claimed: AtomicBool,
+    is_released: AtomicBool,
     /// The latest result of looking up `__exit__`. A lookup alone, as by a debugger, must have no effect.
     latest_exit: Slot<Py<PyWeakrefReference>>,
     /// The object whose death triggers the release.
@@ -73,8 +74,14 @@ impl Scope {
     /// Releases the grant in the background, if there is one and it belongs to this process.
     fn release(&self) {
         if let Some(release) = self.release.take().and_then(|release| release.get().ok()?.take()) {
+            self.is_released.store(true, Ordering::Release);
             release();
         }
+    }
+
+    /// Returns whether this scope has started to release its grant.
+    fn is_released(&self) -> bool {
+        self.is_released.load(Ordering::Acquire)
     }
 
     /// Forgets the grant without releasing it.

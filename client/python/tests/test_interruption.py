@@ -114,6 +114,41 @@ def test_exception_at_any_bytecode_leaks_no_lock(
     assert len(interrupter.seen) > 500
 
 
+@pytest.mark.timeout(600)
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("call", ["acquire()", "lease(600)"])
+def test_handle_is_not_held_after_an_interrupted_block(
+    lockstep_client: Client, call: str, is_async: bool
+) -> None:
+    names: dict[str, Any] = {}
+    prefix = "async " * is_async
+    exec(compile(f"{prefix}def run(handle):\n {prefix}with handle: pass", "<statement>", "exec"), names)
+    lock = (AsyncClient() if is_async else lockstep_client).lock(NAME, timeout=10)
+    interrupter = Interrupter(set())
+    finish: Any = asyncio.run if is_async else lambda result: result
+    while True:
+        handle = finish(eval(f"lock.{call}", {"lock": lock}))
+        sys.settrace(interrupter)
+        try:
+            finish(names["run"](handle))
+            break
+        except Interrupt:
+            pass
+        finally:
+            sys.settrace(None)
+        if handle._scope.claim():
+            # The statement had not begun.
+            finish(handle.release())
+        gc.collect(0)
+        with lockstep_client.lock(NAME, timeout=10):
+            assert not handle.held
+            assert handle.remaining == 0
+            with pytest.raises(lockstep.LockLostError):
+                _ = handle.fence
+    assert len(interrupter.seen) > 100
+
+
 @pytest.mark.parametrize("subject", ["client.lock(NAME)", "client.lock(NAME).acquire()"])
 def test_random_signals_reach_the_caller_and_leak_no_lock(spawn: Spawn, subject: str) -> None:
     process = spawn(f"""

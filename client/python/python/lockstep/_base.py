@@ -509,7 +509,7 @@ class BaseLease(Scoped):
         self._lease = lease
         self._token = lease.grant()[1]
         self._is_lost = False
-        self._is_released = False
+        self._has_called_release = False
         self._scope = scope
 
     @property
@@ -555,6 +555,11 @@ class BaseLease(Scoped):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._name} {'held' if self.held else 'not held'}>"
 
+    @property
+    def _is_released(self) -> bool:
+        # The scope releases the lease if an exception interrupts `__exit__`.
+        return self._has_called_release or self._scope.is_released()
+
     def _check_usable(self) -> None:
         if not self.held:
             # Another process may have renewed the lease, so a refused block must not release it.
@@ -588,7 +593,7 @@ class BaseLease(Scoped):
         self._client._client()  # Raises if the client is closed.
         task = self._lease.release()
         self._is_lost |= not self._is_released and not self.held
-        self._is_released = True
+        self._has_called_release = True
         try:
             yield task
         except LockstepError as error:
