@@ -23,8 +23,8 @@ def test_standby_survives_a_lost_session_an_outage_and_a_move(cluster, start, na
     wait_until(is_queued, "the standby is not queued after losing its session")
     with cluster.killed(*NODES, *PROXIES):
         time.sleep(9)
-    # A wait that the worker no longer attends expires with its session.
-    time.sleep(4)
+    # A wait that the worker no longer attends expires with its session, after 1.1 times the TTL.
+    time.sleep(4.3)
     wait_until(is_queued, "the standby is not queued after the outage")
     with cluster.moving(name):
         unblock()

@@ -147,6 +147,7 @@ def test_killing_proxies_and_leaders_loses_no_lock_session_or_position(deploymen
 
 def test_silent_caller_expires_on_time_with_its_stream_open(deployment, name):
     ttl, requests = 3, queue.SimpleQueue()
+    expiry_margin = ttl / 10
     # A busy machine may delay the expiry, but nothing may make it early.
     lateness = 0.5 if os.environ.get("LOCKSTEP_CHECK_LATENCY") else 2
     deployment.leaders()
@@ -166,7 +167,8 @@ def test_silent_caller_expires_on_time_with_its_stream_open(deployment, name):
             with deployment.admin.lock(name, timeout=30) as hold:
                 granted = time.monotonic()
                 assert hold.token > token
-            assert sent + (reply.waited_ms + reply.valid_ms) / 1000 < granted < acknowledged + ttl + lateness
+            deadline = sent + (reply.waited_ms + reply.valid_ms) / 1000
+            assert deadline < granted < acknowledged + ttl + expiry_margin + lateness
 
             requests.put(pb.KeepAliveStreamRequest(session=session.handle, sequence=99))
             reply = next(replies)
