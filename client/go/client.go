@@ -83,7 +83,7 @@ func Do(ctx context.Context, name string, work func(context.Context, *Lock) erro
 // runs under a lock, so stop that first. If a lock with a [LockDelay] is past its deadline or in a lost set, the
 // locks of its session are left to expire.
 //
-// It returns [ErrUnavailable] if the cluster does not confirm within 2 s. The locks then expire after their TTL.
+// It returns [ErrUnavailable] if the cluster does not confirm within 2 s. The locks then expire with their session.
 func (c *Client) Close() error {
 	defer c.logger.Flush()
 	c.mu.Lock()

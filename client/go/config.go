@@ -37,6 +37,7 @@ type Config struct {
 	// "true" or "false".
 	KeepProxyOrder bool
 	// TTL is how long locks last after the client has crashed or lost contact, from 1 s to 60 s. The default is 10 s.
+	// The cluster frees them after a further tenth of the TTL, but at most 1 s.
 	TTL time.Duration
 	// CallTimeout is how long a call that does not wait for a lock retries during an outage, unless its context ends
 	// first. It applies to [Try], reads, [Lock.SetValue], and renewing or resuming a lease. The default is 10 s.

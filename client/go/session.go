@@ -232,7 +232,7 @@ func (s *session) readClaims(ctx context.Context) ([]claimState, error) {
 }
 
 // closeRetryMax limits the retries of a close. Sessions do not expire while the cluster is down, so one that is left open
-// would keep its locks for up to a TTL after the outage.
+// would keep its locks for about a TTL after the outage.
 const closeRetryMax = time.Hour
 
 // close ends the session in the cluster, which frees its locks and waits at once.

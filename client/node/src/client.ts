@@ -313,7 +313,7 @@ export class Client implements AsyncDisposable {
 
   /**
    * Abandons pending calls, and releases all locks except leases. The signals of locks that are still in use abort.
-   * In an outage it resolves after 2 s, and the locks expire with their TTL.
+   * In an outage it resolves after 2 s, and the locks expire with their session.
    */
   close(): Promise<void> {
     if (!this.#closed.aborted) this.#closing = detach(() => this.#close());

@@ -22,7 +22,10 @@ export interface ClientOptions {
    * client shuffles both, so that a fleet spreads over them. Default: `LOCKSTEP_KEEP_PROXY_ORDER`, or `false`.
    */
   keepProxyOrder?: boolean;
-  /** How long locks outlast a crash, an outage or a blocked event loop: 1,000 to 60,000 ms. Default: 10,000. */
+  /**
+   * How long locks outlast a crash, an outage or a blocked event loop: 1,000 to 60,000 ms. Default: 10,000.
+   * The cluster frees them after a further tenth of this time, but at most 1 s.
+   */
   ttlMs?: number;
   /**
    * Limits a call that does not wait for a lock, including its retries: a try, a read, an update of a value, and a

@@ -168,7 +168,8 @@ class BaseClient:
             cluster_id: The cluster to use. Nodes of other clusters are skipped. The default is
                 `LOCKSTEP_CLUSTER_ID`. If that is unset, the client uses the first cluster that responds.
             client_id: The name shown on this client's holds. The default is `<hostname>/<pid>`.
-            ttl: How long locks survive without a keep-alive, from 1 to 60 s.
+            ttl: How long locks survive without a keep-alive, from 1 to 60 s. The cluster frees them after a
+                further tenth of this time, but at most 1 s.
             call_timeout: Limits each call, apart from the time in a wait queue.
             prefer_leader: Move to the leader when it is reachable. This saves a network hop per call, but
                 costs a handshake after each leader change. By default, any member forwards the calls.

@@ -307,7 +307,7 @@ public final class LockstepClient implements AutoCloseable {
 
     /**
      * Closes the elections and partition workers, ends all waits, and releases all locks except leases. Work that still
-     * uses a lock sees a loss. Waits up to 2 s for the cluster; after that, the locks expire with their TTL.
+     * uses a lock sees a loss. Waits up to 2 s for the cluster; after that, the locks expire with their session.
      * No connection stays open.
      */
     @Override
@@ -545,6 +545,7 @@ public final class LockstepClient implements AutoCloseable {
 
         /**
          * Sets how long locks outlast a crash. A lock survives a pause or an outage of up to two thirds of this time.
+         * The cluster frees the locks after a further tenth of this time, but at most 1 s.
          *
          * @param duration from 1 s to 60 s. The default is 10 s
          * @return this builder
