@@ -50,7 +50,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// The lock is held until the command and all its descendants exit, except for daemons. If the session cannot be
 /// renewed, or this process is killed or stopped, they receive SIGTERM and then SIGKILL before the session
-/// expires.
+/// expires. Without renewals, SIGTERM comes a fifth of the TTL (at most 3s) before the local deadline, and
+/// SIGKILL when a tenth of that time is left.
 ///
 /// The signals TERM, HUP, USR1, USR2 and ALRM are forwarded to the command, and INT and QUIT to its process
 /// group. Once it exits after INT, QUIT or TERM, or dies of any of these signals, its remaining processes

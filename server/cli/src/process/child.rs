@@ -311,7 +311,7 @@ async fn monitor(
 /// Returns whether their end is confirmed.
 async fn kill_all(group: i32, supervisor: Pid, spared: BTreeSet<i32>) -> bool {
     let is_subreaper = child_subreaper().is_ok_and(|reaper| reaper.is_some());
-    let tree = ProcessTree { group, is_subreaper, spared: Spared::Daemons(spared.clone()) };
+    let tree = ProcessTree::new(group, is_subreaper, Spared::Daemons(spared.clone()));
     let start = Instant::now();
     let mut is_reported = false;
     while start.elapsed() < KILL_TIMEOUT {

@@ -22,8 +22,8 @@ use crate::exit;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a group may outlive its leader before the user is notified.
 const LINGER_NOTICE_DELAY: Duration = Duration::from_millis(700);
-/// How long before the deadline SIGKILL is sent, to allow for timer latency.
-const KILL_AHEAD_NS: u64 = 3_000_000;
+/// How much earlier the signals for a deadline are sent, to allow for timer latency.
+const TIMER_LATENCY: Duration = Duration::from_millis(3);
 
 /// The command and its descendants. Most are in the command's process group, but `timeout`, interactive
 /// shells and nested supervisors create their own groups, and `su -c` and PostgreSQL their own sessions.
@@ -89,11 +89,10 @@ impl Group {
     pub(crate) fn new(leader: Child, deadline: Time, options: SupervisorOptions) -> io::Result<Group> {
         let id = i32::try_from(leader.id()).ok().and_then(Pid::from_raw);
         let id = id.ok_or_else(|| io::Error::other("the command has no process id"))?;
-        let is_subreaper = options.is_subreaper;
         Ok(Group {
             leader,
             id,
-            tree: ProcessTree { group: id.as_raw_pid(), is_subreaper, spared: Spared::OtherSessions },
+            tree: ProcessTree::new(id.as_raw_pid(), options.is_subreaper, Spared::OtherSessions),
             options,
             has_hidden: proc_hides_processes(),
             reaped: None,
@@ -113,6 +112,7 @@ impl Group {
     /// have exited or are unkillable.
     pub(crate) fn poll(&mut self) -> Option<Duration> {
         self.check_leader();
+        self.tree.forget_empty_groups();
         if matches!(self.phase, Phase::Running { updated_at, .. } if updated_at.elapsed() >= POLL_INTERVAL) {
             self.update_daemons();
         }
@@ -150,7 +150,7 @@ impl Group {
         }
     }
 
-    /// Reaps orphans. Continues a command that was suspended from the terminal, since it keeps its hold meanwhile.
+    /// Reaps orphans. Continues a command that was suspended from the terminal, since its hold continues.
     pub(crate) fn on_sigchld(&mut self) {
         if self.options.is_subreaper {
             reap_children(self.id);
@@ -170,12 +170,12 @@ impl Group {
         }
     }
 
-    /// Sends SIGTERM to all processes, once. Those that remain at the deadline are killed.
+    /// Sends SIGTERM to all processes, once. Those that remain shortly before the deadline are killed.
     pub(crate) fn stop(&mut self, reason: &str) {
         if self.is_stopped() {
             return;
         }
-        let left = clock::until(self.deadline);
+        let left = self.kill_in();
         self.notify(format!("{reason}; sending SIGTERM to the command, SIGKILL in {left:.1?}"));
         self.begin_stop();
         self.terminate(Recipients::All);
@@ -305,6 +305,10 @@ impl Group {
         let own_session = session_of(own_pid());
         let mut orphans = Vec::new();
         for (other, stat) in self.other_groups() {
+            // A process can join another program's group, but only in the supervisor's session.
+            if stat.group == other.pid || Some(stat.session) != own_session {
+                self.tree.known_groups.insert(stat.group);
+            }
             let is_recipient = match recipients {
                 Recipients::All => true,
                 Recipients::OwnSession => Some(stat.session) == own_session,
@@ -334,10 +338,11 @@ impl Group {
     }
 
     /// Returns the processes outside the command's own group.
-    fn other_groups(&self) -> impl Iterator<Item = (Process, ProcessStat)> {
+    fn other_groups(&self) -> impl Iterator<Item = (Process, ProcessStat)> + use<> {
         // The scan must not delay SIGKILL.
         let scanned: Vec<_> = processes().take_while(|_| !self.kill_in().is_zero()).collect();
-        self.tree.members(&scanned).into_iter().filter(|(_, stat)| stat.group != self.tree.group)
+        let own_group = self.tree.group;
+        self.tree.members(&scanned).into_iter().filter(move |(_, stat)| stat.group != own_group)
     }
 
     fn signal_group(&self, signal: Signal) {
@@ -363,13 +368,12 @@ impl Group {
             self.kill();
             return kill_poll_interval(at.elapsed());
         }
-        let kill_in = self.kill_in();
-        if kill_in.is_zero() {
-            self.notify("the hold has reached its local deadline; killing the command".to_owned());
+        if self.kill_in().is_zero() {
+            self.notify("the hold is about to reach its local deadline; killing the command".to_owned());
             self.kill();
             return EXIT_POLL_INTERVAL;
         }
-        let term_in = kill_in.saturating_sub(self.options.margin);
+        let term_in = self.due_in(self.options.margin);
         if term_in.is_zero() {
             self.stop("the lock is about to expire");
         }
@@ -378,9 +382,19 @@ impl Group {
         interval.min(if self.is_stopped() { self.kill_in() } else { term_in })
     }
 
-    /// Returns the time until SIGKILL is due.
+    /// Returns the time until SIGKILL is due. It is early, because finding and ending processes takes time.
     fn kill_in(&self) -> Duration {
-        clock::until(Time(self.deadline.0.saturating_sub(KILL_AHEAD_NS)))
+        self.due_in(self.options.margin / 10)
+    }
+
+    /// Returns the time until a signal that must precede the deadline by `lead` is due.
+    fn due_in(&self, lead: Duration) -> Duration {
+        clock::until(self.deadline).saturating_sub(lead + TIMER_LATENCY)
+    }
+
+    /// Returns how long a scan of `/proc` can take without delaying SIGKILL.
+    fn scan_timeout(&self) -> Duration {
+        if matches!(self.phase, Phase::Killed { .. }) { Duration::MAX } else { self.kill_in() }
     }
 
     /// Returns whether all processes have exited or are unkillable. Reports lingering processes once.
@@ -405,7 +419,7 @@ impl Group {
         {
             self.notify(format!(
                 "the command exited but left processes running; holding the lock for {}",
-                Process::describe_all(&self.tree.remaining())
+                Process::describe_all(&self.tree.remaining_within(self.scan_timeout()))
             ));
         }
         matches!(self.phase, Phase::Abandoned)
@@ -414,6 +428,7 @@ impl Group {
     /// Returns whether a visible process or an orphan remains. Scans `/proc` only when necessary, because a
     /// host may run thousands of processes.
     fn has_remaining_processes(&mut self) -> bool {
+        let timeout = self.scan_timeout();
         let Some(remainder) = &mut self.remainder else { return true };
         let is_stopping = !matches!(self.phase, Phase::Running { .. });
         // A process that has moved to another session is a daemon now, unless the command is being stopped.
@@ -423,7 +438,7 @@ impl Group {
         if remainder.waited_for.and_then(process).is_some_and(is_member) {
             return true;
         }
-        let remaining = self.tree.remaining();
+        let remaining = self.tree.remaining_within(timeout);
         remainder.waited_for = remaining.first().map(|member| member.pid);
         !remaining.is_empty()
     }
@@ -459,5 +474,33 @@ impl Group {
             (None, Some(signal)) => signal_exit_code(signal),
             (None, None) => exit::FAILED,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
+
+    use super::*;
+
+    /// Returns the phase that a command enters with `left_s` until its deadline. The margin of 1,000 s dwarfs
+    /// any delay on a busy machine.
+    fn phase_with(left_s: u64) -> Phase {
+        let leader = Command::new("sleep").arg("60").process_group(0).spawn().unwrap();
+        let options = SupervisorOptions { margin: Duration::from_secs(1_000), ..Default::default() };
+        let mut group = Group::new(leader, clock::now().plus_ms(left_s * 1_000), options).unwrap();
+        group.enforce_deadline();
+        group.leader.kill().unwrap();
+        group.leader.wait().unwrap();
+        group.phase
+    }
+
+    #[test]
+    fn sigterm_is_due_a_margin_before_the_deadline_and_sigkill_a_tenth_of_it() {
+        assert!(matches!(phase_with(1_020), Phase::Running { .. }));
+        assert!(matches!(phase_with(1_000), Phase::Terminated { .. }));
+        assert!(matches!(phase_with(120), Phase::Terminated { .. }));
+        assert!(matches!(phase_with(100), Phase::Killed { .. }));
     }
 }

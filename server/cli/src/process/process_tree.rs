@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use procfs::{ProcError, process as proc};
 use rustix::io::Errno;
@@ -31,6 +31,8 @@ pub(crate) struct ProcessTree {
     pub(crate) group: i32,
     pub(crate) is_subreaper: bool,
     pub(crate) spared: Spared,
+    /// Further process groups that an earlier scan has found.
+    pub(crate) known_groups: BTreeSet<i32>,
 }
 
 /// The descendants that do not belong to a [`ProcessTree`]. Those in this process's session always do.
@@ -51,6 +53,10 @@ impl Spared {
 }
 
 impl ProcessTree {
+    pub(crate) fn new(group: i32, is_subreaper: bool, spared: Spared) -> ProcessTree {
+        ProcessTree { group, is_subreaper, spared, known_groups: BTreeSet::new() }
+    }
+
     /// Returns the live entries of `processes` that belong to the tree.
     pub(crate) fn members(&self, processes: &[(Process, ProcessStat)]) -> Vec<(Process, ProcessStat)> {
         let own_pid = own_pid();
@@ -84,7 +90,12 @@ impl ProcessTree {
 
     /// Returns the live processes. The result is empty only if a scan has confirmed that none remain.
     pub(crate) fn remaining(&self) -> Vec<Process> {
-        let Some(processes) = scan() else {
+        self.remaining_within(Duration::MAX)
+    }
+
+    /// Like [`ProcessTree::remaining`], but assumes that the group remains if the scan exceeds `timeout`.
+    pub(crate) fn remaining_within(&self, timeout: Duration) -> Vec<Process> {
+        let Some(processes) = scan(timeout) else {
             return vec![Process { pid: self.group, name: Some("the group of the command".to_owned()) }];
         };
         let members = self.members(&processes);
@@ -101,13 +112,19 @@ impl ProcessTree {
     /// Returns whether the group has members that `/proc` hides (`hidepid`). Reap its leader first, because a
     /// zombie counts as a member.
     pub(crate) fn has_hidden_members(&self) -> bool {
-        Pid::from_raw(self.group).is_some_and(|group| test_kill_process_group(group) != Err(Errno::SRCH))
+        has_members(self.group)
+    }
+
+    /// Call this regularly, because an unrelated process can reuse the id of an empty group.
+    pub(crate) fn forget_empty_groups(&mut self) {
+        self.known_groups.retain(|group| has_members(*group));
     }
 
     /// Sends SIGKILL to every process in the tree.
     pub(crate) fn kill(&self) {
-        // This comes first, because it works without `/proc`.
-        let _ = Pid::from_raw(self.group).map(|group| kill_process_group(group, Signal::KILL));
+        // These come first, because they need no `/proc`, which is slow to scan on a busy host.
+        kill_group(self.group);
+        self.known_groups.iter().copied().for_each(kill_group);
         let mut killed = BTreeSet::new();
         for _ in 0..SCANS_MAX {
             self.kill_orphans();
@@ -153,9 +170,18 @@ impl ProcessTree {
     }
 }
 
+/// Returns whether a group has members, including zombies and hidden ones.
+fn has_members(group: i32) -> bool {
+    Pid::from_raw(group).is_some_and(|group| test_kill_process_group(group) != Err(Errno::SRCH))
+}
+
+fn kill_group(group: i32) {
+    let _ = Pid::from_raw(group).map(|group| kill_process_group(group, Signal::KILL));
+}
+
 /// Kills a process and the group that it created, if any. A signal to a group cannot race with a fork.
 fn kill_with_group(pid: i32) {
-    let _ = Pid::from_raw(pid).map(|group| kill_process_group(group, Signal::KILL));
+    kill_group(pid);
     send_signal(pid, Signal::KILL);
 }
 
@@ -249,10 +275,14 @@ pub(crate) fn processes() -> impl Iterator<Item = (Process, ProcessStat)> {
     proc::all_processes().into_iter().flatten().filter_map(|process| process.ok()?.stat().ok()).map(from_stat)
 }
 
-/// Like [`processes`], but returns `None` if the list may be incomplete, for example for lack of descriptors.
-pub(crate) fn scan() -> Option<Vec<(Process, ProcessStat)>> {
+/// Like [`processes`], but returns `None` if the list may be incomplete, for lack of time or descriptors.
+fn scan(timeout: Duration) -> Option<Vec<(Process, ProcessStat)>> {
+    let start = Instant::now();
     let mut found = Vec::new();
     for process in proc::all_processes().ok()? {
+        if start.elapsed() >= timeout {
+            return None;
+        }
         match process.and_then(|process| process.stat()) {
             Ok(stat) => found.push(from_stat(stat)),
             Err(ProcError::Io(error, _)) if is_shortage(&error) => return None,
@@ -309,6 +339,7 @@ impl Process {
 #[cfg(test)]
 mod tests {
     use std::io::Read;
+    use std::os::unix::process::CommandExt;
     use std::process::{Command, Stdio};
 
     use super::*;
@@ -343,10 +374,29 @@ mod tests {
     fn group_zero_matches_no_process() {
         let other = ProcessStat { parent: 0, group: 0, session: 0, is_dead: false };
         let processes = [(Process { pid: 2, name: None }, other)];
-        let tree = |group| ProcessTree { group, is_subreaper: false, spared: Spared::OtherSessions };
+        let tree = |group| ProcessTree::new(group, false, Spared::OtherSessions);
         assert_eq!(tree(0).members(&processes), []);
         let in_group = [(processes[0].0.clone(), ProcessStat { group: 9, ..other })];
         assert_eq!(tree(9).members(&in_group), in_group);
+    }
+
+    #[test]
+    fn scan_that_runs_out_of_time_confirms_no_exit() {
+        let empty = ProcessTree::new(0, false, Spared::OtherSessions);
+        assert_eq!(empty.remaining(), []);
+        assert_ne!(empty.remaining_within(Duration::ZERO), []);
+    }
+
+    #[test]
+    fn known_group_is_forgotten_once_its_id_can_be_reused() {
+        let mut child = Command::new("true").process_group(0).spawn().unwrap();
+        let mut tree = ProcessTree::new(0, false, Spared::OtherSessions);
+        tree.known_groups.insert(child.id().cast_signed());
+        tree.forget_empty_groups();
+        assert_eq!(tree.known_groups.len(), 1);
+        child.wait().unwrap();
+        tree.forget_empty_groups();
+        assert!(tree.known_groups.is_empty());
     }
 
     /// A newline would end the supervisor's report early.

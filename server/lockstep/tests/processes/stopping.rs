@@ -105,6 +105,28 @@ fn check_stop(stop: Stop) {
     kill_process(pid(daemon), Signal::KILL).expect("end the daemon");
 }
 
+/// A scan of `/proc` is slow on a busy host. Without descriptors, the supervisor cannot scan at all.
+#[test]
+fn sigkill_reaches_known_groups_without_a_scan() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let worker = "trap 'echo $$ > $1' TERM; echo $$ > ready-$1; for _ in $(seq 600); do sleep 0.1; done";
+    cli.write("worker", worker);
+    // Job control gives the second worker its own group in the supervisor's session.
+    let script = "setsid sh worker session & bash -c 'set -m; sh worker group & wait' & wait";
+    let holder = spawn(&cli, &format!("lock {NAME}"), script);
+    written_number(&cli, "ready-session");
+    written_number(&cli, "ready-group");
+    let supervisor = child_of(holder.id());
+    holder.signal(Signal::KILL);
+    let workers = [written_number(&cli, "session"), written_number(&cli, "group")];
+    let restore = deny_descriptors(supervisor.as_raw_pid().cast_unsigned().into());
+    for worker in workers {
+        assert_dead_at_next_grant(&cli, worker);
+    }
+    restore();
+}
+
 /// `su` ends only its shell, and exits 2 s later.
 #[test]
 fn work_behind_su_ends_before_the_next_grant() {
