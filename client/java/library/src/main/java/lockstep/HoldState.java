@@ -214,7 +214,11 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     final void extend(Validity renewal) {
         mutex.run(() -> {
             if (isLive()) {
+                boolean wasInDoubt = validity.isInDoubt();
                 validity = validity.extendedBy(renewal);
+                if (wasInDoubt) {
+                    restartTimer();
+                }
             }
         });
     }
@@ -227,8 +231,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         mutex.run(() -> {
             if (isLive()) {
                 maxHold = confirmed;
-                timer.cancel(false);
-                onTimer();
+                restartTimer();
             }
         });
     }
@@ -321,6 +324,11 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         } finally {
             isConfirming.set(false);
         }
+    }
+
+    private void restartTimer() {
+        timer.cancel(false);
+        onTimer();
     }
 
     private void onTimer() {
