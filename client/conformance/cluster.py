@@ -306,7 +306,7 @@ class Cluster:
             self._start([proxy])
 
     def restart(self, server):
-        """Restarts a proxy, or does one step of the rolling restart in docs/ops/upgrade.md."""
+        """Restarts a proxy, or restarts a node and waits until it has caught up."""
         self._stop(server)
         self._start([server])
         if server in self.nodes:

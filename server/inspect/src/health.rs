@@ -484,16 +484,17 @@ impl CellFindings {
             self.degraded(NEARLY_FULL, None, text);
         }
         for member in &leader.members {
-            self.check_entry(member);
+            self.check_entry(member, members);
             self.check_member(leader, member, members);
         }
         self.check_joining(members);
     }
 
     /// Checks a member's entry in the leader's list.
-    fn check_entry(&mut self, member: &MemberInfo) {
+    fn check_entry(&mut self, member: &MemberInfo, members: &StatusReplies) {
         let node = member.node;
-        if !member.is_voter {
+        // An empty learner cannot be promoted, and gets its advice from `check_silent_member`.
+        if !member.is_voter && !members.get(&member.address).is_some_and(is_empty_node) {
             let text = format!(
                 "node {node} is a learner, so it adds no fault tolerance. If a `cells move` or `members \
                  replace` has stopped, rerun it. After `members add`, run `lockstep members promote {node}`"
@@ -729,10 +730,14 @@ impl CellFindings {
 /// `options` are appended to the command.
 pub fn advise_empty_member(member: &MemberInfo, options: &str) -> String {
     let MemberInfo { node, address, is_voter, .. } = member;
-    // A replacement would become a voter, which a move does not expect.
-    let condition =
-        if *is_voter { "" } else { "if it is a target of `cells move`, rerun that move. Otherwise, " };
-    format!("{condition}if its data is lost, run `lockstep members replace {node} {address}{options}`")
+    if *is_voter {
+        return format!("if its data is lost, run `lockstep members replace {node} {address}{options}`");
+    }
+    // Replacing a learner would add a voter, and remove none.
+    format!(
+        "if it is a target of `cells move`, rerun that move. Otherwise, if its data is lost, do not replace \
+         it: run `lockstep members remove {node}{options}`, and then rerun the command that added it"
+    )
 }
 
 fn is_empty_node(reply: &Result<StatusInfo, Error>) -> bool {

@@ -79,6 +79,17 @@ pub async fn query_until_leader(cluster: &Cluster, cell: CellId) -> StatusReplie
     query_until(cluster, cell, is_leader_confirmed).await
 }
 
+/// Like [`query`], but does not wait for learners, or for the voters that the leader cannot reach.
+pub async fn query_voters(cluster: &Cluster, cell: CellId) -> StatusReplies {
+    let is_complete = |members: &StatusReplies| {
+        let listed = leader(members).into_iter().flat_map(|leader| &leader.members);
+        let mut expected = listed.filter(|member| member.is_voter && member.is_reachable);
+        is_leader_confirmed(members)
+            && expected.all(|member| members.values().flatten().any(|status| status.node == member.node))
+    };
+    query_until(cluster, cell, is_complete).await
+}
+
 /// Like [`find_leader`], but retries until the timeout while an election is possible.
 ///
 /// # Errors

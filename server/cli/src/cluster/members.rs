@@ -13,6 +13,7 @@ pub(crate) mod survey;
 pub(crate) mod target;
 pub(crate) mod validate;
 pub(crate) mod view;
+mod voters;
 pub(crate) mod wait;
 
 use std::time::{Duration, Instant};
@@ -31,9 +32,10 @@ use self::name::Listed;
 pub(crate) use self::name::NodeArg;
 use self::plan::Plan;
 use self::survey::Survey;
-use self::target::{Target, assign_ids, format_empty};
+use self::target::{AddressCheck, Target, assign_ids, format_empty};
 use self::validate::{check_skipped_ids, validate_change};
 use self::view::CellView;
+use self::voters::check_removal;
 use crate::connection::{ClusterArgs, parse_address, parse_endpoint};
 use crate::exit::{self, exit_code};
 use crate::output::{print, print_stderr};
@@ -71,6 +73,8 @@ enum Change {
         /// Id or name of a node in the group to join. Needed for an empty node if there are several groups.
         #[arg(long, value_name = "NODE")]
         group: Option<NodeArg>,
+        #[command(flatten)]
+        address_check: AddressCheck,
     },
     /// Promote a learner to a voter.
     Promote {
@@ -81,9 +85,15 @@ enum Change {
         wait: Duration,
     },
     /// Remove a member permanently, transferring its leadership first.
+    ///
+    /// A voter is removed only if a majority of the remaining voters is healthy.
     Remove {
         /// Node id or name.
         node: NodeArg,
+        /// Do not ask the remaining voters whether their disks are full or their data directories are lost.
+        /// If they are, the removal can stop the cells or delete the only copy of their data.
+        #[arg(long)]
+        skip_disk_check: bool,
     },
     /// Update a member's addresses.
     ///
@@ -266,15 +276,17 @@ async fn prepare(cluster: &Cluster, change: &Change, only: Option<CellSet>) -> R
     let mut survey = Survey::take(cluster).await;
     let find = |node: &NodeArg| node.find(&survey, only.unwrap_or(CellSet::ALL));
     let (request, affected) = match change {
-        Change::Add { node, group } => {
-            return prepare_addition(cluster, survey, node, group.as_ref(), only).await;
+        Change::Add { node, group, address_check } => {
+            let target = Target::query(cluster, node, Instant::now() + cluster.timeout).await?;
+            address_check.run(cluster, &target).await?;
+            return prepare_addition(cluster, survey, target, group.as_ref(), only).await;
         }
         Change::Promote { node, wait } => {
             let Listed { node, cells } = find(node)?;
             let change = MembershipChange::Promote { node, replaces: NodeId(0) };
             (Request::Update { change, wait: *wait, result: format!("node {node} is a voter") }, cells)
         }
-        Change::Remove { node } => {
+        Change::Remove { node, .. } => {
             let Listed { node, cells } = find(node)?;
             // The group's other cells may have an uncommitted addition or removal of the node.
             (Request::Remove(node), survey.group_of(cells))
@@ -295,6 +307,11 @@ async fn prepare(cluster: &Cluster, change: &Change, only: Option<CellSet>) -> R
     let selected = only.unwrap_or(if affected.is_empty() { CellSet::ALL } else { affected });
     let cells = survey.committed(cluster, selected).await?;
     request.check(&cells)?;
+    if let Request::Remove(node) = request
+        && matches!(change, Change::Remove { skip_disk_check: false, .. })
+    {
+        check_removal(cluster, &cells, node).await?;
+    }
     Ok(Prepared { request, cells })
 }
 
@@ -302,11 +319,11 @@ async fn prepare(cluster: &Cluster, change: &Change, only: Option<CellSet>) -> R
 async fn prepare_addition(
     cluster: &Cluster,
     mut survey: Survey,
-    endpoint: &str,
+    target: Target,
     group: Option<&NodeArg>,
     only: Option<CellSet>,
 ) -> Result<Prepared, Failure> {
-    let mut targets = [Target::query(cluster, endpoint, Instant::now() + cluster.timeout).await?];
+    let mut targets = [target];
     targets[0].check_lineage(cluster, &survey).await?;
     let hosted = match group {
         Some(node) => node.find(&survey, CellSet::ALL)?.cells,

@@ -43,6 +43,7 @@ mod restore;
 mod restore_mistakes;
 mod restore_sources;
 mod rollback;
+mod safeguards;
 mod secrets;
 mod setup;
 mod shards;

@@ -85,7 +85,7 @@ fn peer_port_is_recognized_among_the_endpoints() {
     }
 }
 
-/// One of the two required voters is frozen, and the leader has not noticed yet.
+/// One of the two required voters is frozen, and the leader has not noticed yet. The disk check would notice.
 #[test]
 fn timed_out_removal_reports_unknown_outcome() {
     let mut cluster = Cluster::format(3, SINGLE_CELL, SLOW_ELECTIONS);
@@ -97,7 +97,7 @@ fn timed_out_removal_reports_unknown_outcome() {
     let frozen = (leader + 1) % 3;
     let remove = format!("members remove {}", cluster.nodes[(leader + 2) % 3].id);
     cluster.process(frozen).freeze();
-    let output = cli.run(&format!("{remove} --timeout 3s"));
+    let output = cli.run(&format!("{remove} --timeout 3s --skip-disk-check"));
     cluster.process(frozen).signal(Signal::CONT);
     assert!(output.code != Some(0) && output.stderr.contains("outcome unknown"), "{output:?}");
     // A new leader may have discarded the change. A retry succeeds either way.

@@ -11,6 +11,7 @@ mod leases;
 mod moves;
 mod network;
 mod one_fault;
+mod restarts;
 mod short;
 mod silence;
 mod slow_links;

@@ -20,7 +20,7 @@ use super::validate::{validate, validate_voter_count};
 use crate::cluster::members::disposal::{Disposal, Subject};
 use crate::cluster::members::plan::{self, Plan};
 use crate::cluster::members::survey::Survey;
-use crate::cluster::members::target::{Target, assign_ids, format_empty};
+use crate::cluster::members::target::{AddressCheck, Target, assign_ids, format_empty};
 use crate::cluster::members::validate::check_skipped_ids;
 use crate::cluster::members::view::{CellView, query_settled};
 use crate::cluster::members::{Failure, describe_cells};
@@ -59,6 +59,8 @@ pub(super) struct MoveArgs {
     /// Maximum time to wait for the targets to start and catch up.
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration, value_name = "DURATION")]
     wait: Duration,
+    #[command(flatten)]
+    address_check: AddressCheck,
 }
 
 /// A move that has passed all checks.
@@ -91,9 +93,10 @@ pub(super) async fn run(cluster: &mut Cluster, options: &MoveArgs, is_json: bool
         let code = failure.report();
         let flag = if options.allow_fewer_voters { " --allow-fewer-voters" } else { "" };
         print_stderr(&format!(
-            "move incomplete; to resume, run `lockstep cells move {cells} --to {}{flag}`. \
+            "move incomplete; to resume, run `lockstep cells move {cells} --to {}{flag}{}`. \
              If a target is lost, list an empty node in its place",
-            to.join(",")
+            to.join(","),
+            options.address_check.as_option()
         ));
         return Ok(code);
     }
@@ -108,6 +111,9 @@ impl Move {
         let deadline = Instant::now() + cluster.timeout;
         for endpoint in &options.to {
             targets.push(Target::query(cluster, endpoint, deadline).await?);
+        }
+        for target in &targets {
+            options.address_check.run(cluster, target).await?;
         }
         let mut survey = Survey::take(cluster).await;
         let cells = settle(cluster, &mut survey, options.cells).await?;

@@ -132,6 +132,14 @@ impl<'a> Plan<'a> {
                 target(node).endpoint,
                 target(node).reuse_advice(survey)
             ),
+            MembershipError::AddressTaken { by, .. }
+                if survey.views().filter_map(|view| view.member(by)).any(|member| !member.is_voter) =>
+            {
+                format!(
+                    "node {by}, a learner, has that address; if its data is lost, \
+                     run `lockstep members remove {by}`, and then rerun this command"
+                )
+            }
             MembershipError::AddressTaken { node, by } => format!(
                 "node {by} has that address; if its data is lost, use `lockstep members replace {by} {}`",
                 target(node).endpoint

@@ -14,9 +14,10 @@ use lockstep_wire::{CellId, CellSet, NodeId};
 use serde_json::json;
 
 use super::disposal::{Disposal, Subject};
+use super::name::Listed;
 use super::plan::Plan;
 use super::survey::Survey;
-use super::target::{Target, assign_ids, format_empty};
+use super::target::{AddressCheck, Target, assign_ids, format_empty};
 use super::validate::{check_skipped_ids, to_membership};
 use super::view::CellView;
 use super::{Failure, MembersArgs, NodeArg, wrong_cells};
@@ -38,6 +39,8 @@ pub(super) struct ReplaceArgs {
     /// Maximum time to wait for the new node to catch up.
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration, value_name = "DURATION")]
     wait: Duration,
+    #[command(flatten)]
+    address_check: AddressCheck,
     // Shadows the global option to hide it from the help.
     #[arg(long, hide = true)]
     cell: Option<u16>,
@@ -58,8 +61,9 @@ pub(super) async fn run(mut args: MembersArgs, options: &ReplaceArgs) -> Result<
     if let Err(failure) = plan.execute(&args.cluster, &cells, Instant::now() + options.wait).await {
         let code = failure.report();
         print_stderr(&format!(
-            "replacement incomplete; to resume, run `lockstep members replace {old} {}`",
-            options.new
+            "replacement incomplete; to resume, run `lockstep members replace {old} {}{}`",
+            options.new,
+            options.address_check.as_option()
         ));
         return Ok(code);
     }
@@ -95,6 +99,7 @@ struct Replacement {
 /// Selects the cells, checks all steps, and formats the new node if it is empty.
 async fn prepare(cluster: &Cluster, options: &ReplaceArgs) -> Result<Replacement, Failure> {
     let mut targets = [Target::query(cluster, &options.new, Instant::now() + cluster.timeout).await?];
+    options.address_check.run(cluster, &targets[0]).await?;
     let hosted = targets[0].hosted();
     let mut survey = Survey::take(cluster).await;
     targets[0].check_lineage(cluster, &survey).await?;
@@ -104,7 +109,7 @@ async fn prepare(cluster: &Cluster, options: &ReplaceArgs) -> Result<Replacement
         let group = survey.default_group(hosted)?;
         (group, group)
     } else {
-        (old.cells, survey.group_of(old.cells))
+        (old.cells.union(cells_left_by(&survey, old)), survey.group_of(old.cells))
     };
     let selected = hosted.unwrap_or(needed);
     if !old.cells.without(selected).is_empty() || !selected.without(group).is_empty() {
@@ -118,6 +123,20 @@ async fn prepare(cluster: &Cluster, options: &ReplaceArgs) -> Result<Replacement
     validate(&survey, &cells, old.node, &targets)?;
     format_empty(cluster, &mut targets, &cells, Instant::now() + options.wait).await?;
     Ok(Replacement { old: old.node, targets, cells })
+}
+
+/// Returns the cells from which the old node was removed, and which have gained no other member. They need
+/// the replacement too. A cell that has gained a member may be moving to another group.
+fn cells_left_by(survey: &Survey, old: Listed) -> CellSet {
+    let own = survey.views().filter(|view| old.cells.contains(view.cell));
+    let voters = own.flat_map(|view| &view.members.members).filter(|member| member.is_voter);
+    let addresses: Vec<&String> = voters.map(|voter| &voter.client_address).collect();
+    let is_left = |view: &&CellView| {
+        view.is_from_leader()
+            && old.node <= view.members.node_max
+            && view.members.members.iter().all(|member| addresses.contains(&&member.client_address))
+    };
+    survey.views().filter(is_left).map(|view| view.cell).collect()
 }
 
 fn validate(survey: &Survey, cells: &[CellView], old: NodeId, targets: &[Target; 1]) -> Result<(), String> {

@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use clap::Args;
 use lockstep_client::Error;
 use lockstep_client::admin::{MembersInfo, NodeInfo, members_of, provision, status_of};
 use lockstep_core::MemberInfo;
@@ -39,6 +40,45 @@ pub(crate) struct Target {
 pub(crate) enum State {
     Empty { nonce: u64 },
     Formatted(Box<MembersInfo>),
+}
+
+/// Whether to check the client address that a new node advertises.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct AddressCheck {
+    /// Do not check that a new node answers at the client address that it advertises. If that address is
+    /// wrong, clients can lose their locks.
+    #[arg(long)]
+    skip_address_check: bool,
+}
+
+impl AddressCheck {
+    /// Checks that `target` itself answers at the address to which the cluster will send its clients.
+    pub(crate) async fn run(self, cluster: &Cluster, target: &Target) -> Result<(), String> {
+        let Target { endpoint, client_address, .. } = target;
+        if self.skip_address_check || endpoint == client_address {
+            return Ok(());
+        }
+        let mut alternative = "";
+        let problem = match Target::query(cluster, client_address, Instant::now() + cluster.timeout).await {
+            Ok(other) if other.is_same_node(target) => return Ok(()),
+            Ok(_) | Err(Failure::Refused(_)) => "another node answers there".to_owned(),
+            Err(Failure::Error(Error::Unavailable { last_error, .. })) => {
+                alternative = ". If clients can reach that address and only this host cannot, \
+                    pass --skip-address-check";
+                format!("does not answer there ({last_error})")
+            }
+            Err(Failure::Error(error)) => format!("clients cannot use it ({error})"),
+        };
+        Err(format!(
+            "{endpoint} advertises the client address {client_address}, but {problem}. Correct the node's \
+             client address or its certificate, and restart it{alternative}"
+        ))
+    }
+
+    /// Returns the option to repeat in a suggested command, with a leading space.
+    pub(crate) fn as_option(self) -> &'static str {
+        if self.skip_address_check { " --skip-address-check" } else { "" }
+    }
 }
 
 impl Target {
@@ -106,6 +146,13 @@ impl Target {
         match &self.state {
             State::Empty { .. } => None,
             State::Formatted(info) => Some(info.hosted),
+        }
+    }
+
+    fn is_same_node(&self, other: &Target) -> bool {
+        match (&self.state, &other.state) {
+            (State::Empty { nonce }, State::Empty { nonce: other }) => nonce == other,
+            _ => self.node == other.node && self.incarnation == other.incarnation,
         }
     }
 

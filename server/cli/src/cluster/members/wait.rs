@@ -1,4 +1,4 @@
-//! `lockstep members wait`: waits for a member to catch up in each of its cells.
+//! `lockstep members wait`: waits for a member to catch up in each of its cells, or for all voters.
 //!
 //! The leader reports membership and the match index, and the member reports its applied index. The target is
 //! the leader's last index at the first query, because a busy cell always has newer entries.
@@ -11,7 +11,7 @@ use lockstep_client::Error;
 use lockstep_client::admin::{MembersInfo, cluster_at, status_of};
 use lockstep_core::planner::home_cell;
 use lockstep_inspect::cluster::{Cluster, SHORT_TIMEOUT, query_cells};
-use lockstep_inspect::status;
+use lockstep_inspect::status::{self, StatusReplies};
 use lockstep_inspect::text::{format_cells, group_by_message};
 use lockstep_wire::{CellId, CellSet, LogIndex, NodeId};
 use serde_json::json;
@@ -19,18 +19,25 @@ use serde_json::json;
 use super::name::Listed;
 use super::survey::Survey;
 use super::view::{CellView, query_leader};
+use super::voters::Voter;
 use super::{Failure, MembersArgs, NodeArg};
 use crate::output::{print, print_stderr};
 
-/// Wait up to --timeout for a node to be a voter and catch up.
+/// Wait up to --timeout for all voters to be up and to catch up.
+///
+/// Run this before you stop a node. It also waits while a voter has a full or stalled disk, has lost its data
+/// directory, or cannot reach another voter.
 #[derive(Args, Debug)]
 pub(super) struct WaitArgs {
-    /// Node id or name.
-    node: NodeArg,
+    /// Id or name of a node. Wait only until this node is a voter and has caught up, which does not show that
+    /// another node can be stopped.
+    node: Option<NodeArg>,
 }
 
 /// Minimum interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+const NO_LEADER: &str = "no response from a leader";
 
 /// The state to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,9 +62,18 @@ enum Progress {
 
 pub(super) async fn run(mut args: MembersArgs, options: &WaitArgs, start: Instant) -> Result<u8, Error> {
     let deadline = start + args.cluster.timeout;
-    args.cluster.discover_unique(args.cell).await?;
+    let selected = args.cluster.discover_unique(args.cell).await?;
+    let Some(node) = &options.node else {
+        if let Err(reason) = until_voters_are_ready(&args.cluster, &selected, deadline).await {
+            return Ok(Failure::Refused(reason).report());
+        }
+        let message = format!("{}: all voters are up and have caught up", format_cells(&selected));
+        let json = json!({ "cells": selected.iter().map(|cell| cell.0).collect::<Vec<_>>() });
+        print(&if args.json { json.to_string() } else { message });
+        return Ok(0);
+    };
     let only = args.cell.map(|cell| CellSet::of(CellId(cell)));
-    let Listed { node, cells } = match until_listed(&args.cluster, &options.node, only, deadline).await {
+    let Listed { node, cells } = match until_listed(&args.cluster, node, only, deadline).await {
         Ok(listed) => listed,
         Err(failure) => return Ok(failure.report()),
     };
@@ -120,9 +136,7 @@ pub(crate) async fn until_caught_up(
 ) -> Result<(), String> {
     let mut pending = cells.to_vec();
     let mut targets = BTreeMap::new();
-    let mut summary = "no response from a leader".to_owned();
-    let mut last_report: Option<(String, Instant)> = None;
-    loop {
+    let poll = async || {
         let query = |cell| {
             let timeout = deadline.saturating_duration_since(Instant::now()).max(status::RETRY_INTERVAL);
             let cluster = cluster.with_timeout(timeout);
@@ -135,20 +149,83 @@ pub(crate) async fn until_caught_up(
                 (cell, reply, applied)
             }
         };
+        let replies = query_cells(&pending, query).await;
+        let progress = replies.into_iter().map(|(cell, reply, applied)| match reply {
+            Some(view) if view.stalled.contains(&node) && applied.is_some() => (
+                cell,
+                Progress::Blocked(format!("node {node} is stalled; check its disk and the peer network")),
+            ),
+            Some(CellView { members, .. }) => {
+                let target = targets.entry(cell).or_insert(members.last);
+                (cell, progress(&members, node, goal, target, applied))
+            }
+            None => (cell, Progress::Blocked(NO_LEADER.to_owned())),
+        });
+        let progress: Vec<_> = progress.collect();
+        pending.retain(|cell| !progress.contains(&(*cell, Progress::CaughtUp)));
+        progress
+    };
+    poll_until_caught_up(&format!("node {node}"), deadline, poll).await
+}
+
+/// Waits until the voters of all `cells` are healthy and have caught up. A cell that has passed is queried
+/// again, because one of its voters may crash while another cell catches up.
+async fn until_voters_are_ready(
+    cluster: &Cluster,
+    cells: &[CellId],
+    deadline: Instant,
+) -> Result<(), String> {
+    let mut targets = BTreeMap::new();
+    let poll = async || {
+        let query = |cell| {
+            let cluster = cluster.clone();
+            async move { (cell, status::query_voters(&cluster, cell).await) }
+        };
+        let replies = query_cells(cells, query).await.into_iter();
+        replies
+            .map(|(cell, replies)| (cell, voters_progress(&replies, targets.entry(cell).or_default())))
+            .collect()
+    };
+    poll_until_caught_up("all voters", deadline, poll).await
+}
+
+/// Computes the progress of a cell's slowest voter. The `target` is set only once all voters are healthy, so
+/// that it includes the entries that a voter has missed while it was down.
+fn voters_progress(replies: &StatusReplies, target: &mut Option<LogIndex>) -> Progress {
+    let earlier_target = target.take();
+    let Some(leader) = status::leader(replies) else { return Progress::Blocked(NO_LEADER.to_owned()) };
+    let voters = Voter::all(leader, replies);
+    let faults: Vec<String> = voters.iter().filter_map(Voter::fault).collect();
+    if !faults.is_empty() {
+        return Progress::Blocked(faults.join(", "));
+    }
+    let statuses = voters.iter().filter_map(|voter| voter.status);
+    // Two followers that are not connected may be unable to elect a successor of the leader.
+    for status in statuses.clone() {
+        if let Some(other) = status.members.iter().find(|other| other.is_voter && !other.is_reachable) {
+            return Progress::Blocked(format!("node {} cannot reach node {}", status.node, other.node));
+        }
+    }
+    let last = leader.durable.max(leader.committed);
+    let index = target.insert(earlier_target.unwrap_or(last).min(last));
+    match statuses.map(|status| index.0.saturating_sub(status.applied.0)).max() {
+        Some(lag @ 1..) => Progress::Behind(lag),
+        _ => Progress::CaughtUp,
+    }
+}
+
+/// Repeats `poll` until `subject` has caught up in every cell that it returns, printing progress.
+async fn poll_until_caught_up(
+    subject: &str,
+    deadline: Instant,
+    mut poll: impl AsyncFnMut() -> Vec<(CellId, Progress)>,
+) -> Result<(), String> {
+    let mut summary = NO_LEADER.to_owned();
+    let mut last_report: Option<(String, Instant)> = None;
+    loop {
         // An unresponsive member must not extend the wait past the deadline.
-        if let Ok(replies) = tokio::time::timeout_at(deadline.into(), query_cells(&pending, query)).await {
-            let progress = replies.into_iter().map(|(cell, reply, applied)| match reply {
-                Some(view) if view.stalled.contains(&node) && applied.is_some() => (
-                    cell,
-                    Progress::Blocked(format!("node {node} is stalled; check its disk and the peer network")),
-                ),
-                Some(CellView { members, .. }) => {
-                    let target = targets.entry(cell).or_insert(members.last);
-                    (cell, progress(&members, node, goal, target, applied))
-                }
-                None => (cell, Progress::Blocked("no response from a leader".to_owned())),
-            });
-            let progress: Vec<_> = progress.filter(|(_, progress)| *progress != Progress::CaughtUp).collect();
+        if let Ok(mut progress) = tokio::time::timeout_at(deadline.into(), poll()).await {
+            progress.retain(|(_, progress)| *progress != Progress::CaughtUp);
             if let Some((cell, Progress::Impossible(reason))) =
                 progress.iter().find(|(_, progress)| matches!(progress, Progress::Impossible(_)))
             {
@@ -157,15 +234,14 @@ pub(crate) async fn until_caught_up(
             if progress.is_empty() {
                 return Ok(());
             }
-            pending = progress.iter().map(|(cell, _)| *cell).collect();
             summary = describe(&progress);
         }
         let now = Instant::now();
         if now >= deadline {
-            return Err(format!("timed out waiting for node {node} to catch up; {summary}"));
+            return Err(format!("timed out waiting for {subject} to catch up; {summary}"));
         }
         if last_report.as_ref().is_none_or(|(last, at)| *last != summary && now >= *at + PROGRESS_INTERVAL) {
-            print_stderr(&format!("waiting for node {node}; {summary}"));
+            print_stderr(&format!("waiting for {subject}; {summary}"));
             last_report = Some((summary.clone(), now));
         }
         tokio::time::sleep(status::RETRY_INTERVAL.min(deadline - now)).await;

@@ -15,11 +15,12 @@ use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Nonce, RequestId, Rows, Status};
 
 use crate::cli::{Cli, await_stdout, expect_exit};
-use crate::cluster::{NodeSpec, config, free_port};
+use crate::cluster::{Cluster, NodeSpec, config, free_port};
 use crate::connection::{Connection, leader};
-use crate::process::Process;
+use crate::process::{Process, SINGLE_CELL};
 use crate::support::filler::Filler;
 use crate::support::session::{RawSession, holders};
+use crate::support::tls::SLOW_ELECTIONS;
 use crate::support::worker::Worker;
 use crate::support::{PROGRAM, short_ttl_s};
 use crate::{WAIT_TIMEOUT, directory, wait_until};
@@ -212,6 +213,37 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
     worker.work(&mut connection, 100);
     assert!(!is_low_on_space(&mut connection));
     assert!(node.is_running(), "{}", node.stderr());
+}
+
+#[test]
+fn voter_is_not_removed_if_the_quorum_would_need_a_full_disk() {
+    let mut cluster = Cluster::format(3, SINGLE_CELL, SLOW_ELECTIONS);
+    let disk = match SmallDisk::mount(&cluster.directory.path().canonicalize().expect("the path exists")) {
+        Ok(disk) => disk,
+        Err(reason) => return lockstep_local::skip(format!("cannot mount a small disk ({reason})")),
+    };
+    let cli = Cli::of(&cluster);
+    assert!(cli.command("cp").args(["-a", "data-2"]).arg(disk.file("data")).status().unwrap().success());
+    cli.write("node-2.toml", &cli.read("node-2.toml").replace("data-2", "disk/data"));
+    cluster.processes[1] = Some(disk.spawn("serve --config DISK/../node-2.toml"));
+    cluster.start_all();
+    cli.eventually("health", 0, "healthy");
+    wait_until("the disk of node 2 is full", 3 * WAIT_TIMEOUT, || {
+        let mut second = Connection::open_with(cluster.nodes[1].client, CELL, None).expect("node 2 runs");
+        let mut filler = Filler::new(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT), CELL).ok()?;
+        for _ in 0..DISK_BYTES / FILLED_BYTES {
+            disk.fill();
+            if is_low_on_space(&mut second) {
+                return Some(());
+            }
+            filler.fill().ok()?;
+        }
+        None
+    });
+    cli.fails("members remove 3", 70, "node 2 is out of disk space");
+    cli.fails("members wait --timeout 3s", 70, "node 2 is out of disk space");
+    cli.prints("members remove 2", "permanently removed");
+    cli.eventually("lock /ls/space/new -- true", 0, "");
 }
 
 #[test]
