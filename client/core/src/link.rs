@@ -48,11 +48,18 @@ const REQUEST_BYTES_TYPICAL: usize = 256;
 
 /// A proxy connects to all cells, so its connection ids contain the cell, in eight bits at this offset.
 const CELL_SHIFT: u32 = 40;
+/// The offset of the link's number in a connection id.
+const LINK_SHIFT: u32 = 48;
 
 impl ConnectionId {
     /// The cell of a proxy's connection.
     pub fn cell(self) -> CellId {
         CellId((self.0 >> CELL_SHIFT).to_le_bytes()[0].into())
+    }
+
+    /// The number of the link that made the connection.
+    pub fn link(self) -> u16 {
+        u16::try_from(self.0 >> LINK_SHIFT).expect("16 bits remain")
     }
 }
 
@@ -126,7 +133,7 @@ impl<T> Link<T> {
     /// Panics if `config.endpoints` is empty.
     pub fn new(config: &ClientConfig, known: &KnownCell, target: Target, number: u16) -> Link<T> {
         let cell = if config.is_proxy { config.cell.0 } else { 0 };
-        let id_base = u64::from(number) << 48 | u64::from(cell) << CELL_SHIFT;
+        let id_base = u64::from(number) << LINK_SHIFT | u64::from(cell) << CELL_SHIFT;
         Link {
             dialer: Dialer::new(config, known, target, id_base),
             is_needed: false,

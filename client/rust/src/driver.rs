@@ -564,7 +564,7 @@ fn on_socket_event(
     now: Time,
 ) {
     match event {
-        SocketEvent::Connected => core.on_connected(connection, now),
+        SocketEvent::Connected { .. } => core.on_connected(connection, now),
         SocketEvent::Received(count) => core.on_bytes(connection, &buffer[..count], now),
         SocketEvent::TlsFailed { reason, is_local } => {
             let status = if is_local { Status::Unauthenticated } else { Status::Denied };

@@ -8,6 +8,7 @@ use lockstep_wire::request::Request;
 use lockstep_wire::{CellId, Rows, Status, mutant};
 use smallvec::SmallVec;
 
+use crate::exposure::refusal;
 use crate::uplink::Sent;
 use crate::{Error, KEEP_ALIVES, Operation, Relay, Renewed, Response, Validity};
 
@@ -23,6 +24,7 @@ impl Relay {
         if now < links.next_batch_at {
             return;
         }
+        let mut refused = Vec::new();
         while uplink.can_send() {
             let mut rows = Vec::new();
             let mut calls = SmallVec::new();
@@ -34,6 +36,10 @@ impl Relay {
                 if let Some(call) = self.calls.get(&id)
                     && let Operation::KeepAlive(session) = &call.operation
                 {
+                    if self.exposure.affects_uplink(call, KEEP_ALIVES) {
+                        refused.push(id);
+                        continue;
+                    }
                     let row = KeepAliveRow { caller: call.caller.identity(), proof: session.proof };
                     bytes += row.bytes_max();
                     rows.push(row);
@@ -55,6 +61,7 @@ impl Relay {
                 }
             }
         }
+        refused.into_iter().for_each(|id| self.finish(id, Err(Error::rejected(&refusal()))));
     }
 
     /// Answers the calls that have a row. The others go into the next batch.

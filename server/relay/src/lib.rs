@@ -8,6 +8,7 @@
 //! - It sends a keep-alive only for a pending call, and answers that call only from its own row.
 //! - It sends nothing for a call that arrived more than [`CALL_MS_MAX`] ago, other than a watch.
 
+mod exposure;
 mod identity;
 mod keep_alive;
 mod operation;
@@ -39,6 +40,7 @@ pub use self::response::{
     Validity, WatchUpdate,
 };
 
+use self::exposure::{Exposure, refusal};
 use self::uplink::{Sent, Uplink};
 
 /// Maximum duration of a long poll. A queued lease must be repeated well within its 30 s.
@@ -54,6 +56,9 @@ const CLOSE_COST: usize = 16;
 /// The uplinks of a cell.
 const REQUESTS: usize = 0;
 const KEEP_ALIVES: usize = 1;
+/// The numbers of their links. Watches number theirs from 1.
+const UPLINKS: [u16; 2] = [0, u16::MAX - 1];
+const DISCOVERY_LINK: u16 = u16::MAX;
 
 /// Configuration of a [`Relay`].
 #[derive(Clone, Debug)]
@@ -158,6 +163,7 @@ pub struct Relay {
     discovery_buffer: ReadBuffer,
     /// Empty until the cell count is known.
     cells: Vec<CellLinks>,
+    exposure: Exposure,
     routes: Routes,
     calls: IdMap<CallId, Call>,
     timers: LazyTimers<CallId>,
@@ -180,12 +186,13 @@ impl Relay {
                 &link_config(&config, &book, CellId(0)),
                 &KnownCell::default(),
                 Target::AnyMember,
-                u16::MAX,
+                DISCOVERY_LINK,
             ),
             discovery_buffer: ReadBuffer::default(),
             book,
             config,
             cells: Vec::new(),
+            exposure: Exposure::default(),
             routes: Routes::new(1),
             calls: IdMap::default(),
             timers: LazyTimers::default(),
@@ -288,6 +295,7 @@ impl Relay {
 
     /// Handles a lost connection or a failed connection attempt.
     pub fn on_disconnected(&mut self, connection: ConnectionId, reason: &str, now: Time) {
+        self.exposure.on_closed(connection);
         self.discovery.on_disconnected(connection, reason, now);
         if let Some(links) = self.cells.get_mut(usize::from(connection.cell().0)) {
             links.uplinks.iter_mut().for_each(|uplink| uplink.link.on_disconnected(connection, reason, now));
@@ -351,14 +359,18 @@ impl Relay {
 
     /// Returns the next action for the driver.
     pub fn poll_action(&mut self) -> Option<Action> {
-        self.discovery.poll_action().or_else(|| {
+        let action = self.discovery.poll_action().or_else(|| {
             self.cells.iter_mut().find_map(|CellLinks { uplinks, watches, .. }| {
                 uplinks
                     .iter_mut()
                     .find_map(|uplink| uplink.link.poll_action())
                     .or_else(|| watches.poll_action())
             })
-        })
+        });
+        if let Some(Action::Disconnect { connection }) = &action {
+            self.exposure.on_closed(*connection);
+        }
+        action
     }
 
     /// Returns the next result of a call.
@@ -494,8 +506,7 @@ impl Relay {
                 ..link_config(&self.config, &self.book, cell)
             };
             let known = KnownCell::default();
-            // Watches number their links from 1.
-            let uplinks = [0, u16::MAX - 1].map(|number| Uplink::new(&config, &known, number));
+            let uplinks = UPLINKS.map(|number| Uplink::new(&config, &known, number));
             self.cells.push(CellLinks {
                 uplinks,
                 next_batch_at: now,
@@ -553,10 +564,15 @@ impl Relay {
 
     fn send_requests(&mut self, cell: CellId, now: Time) {
         let uplink = &mut self.cells[usize::from(cell.0)].uplinks[REQUESTS];
+        let mut refused = Vec::new();
         while uplink.can_send()
             && let Some(id) = uplink.pop()
         {
             let Some(call) = self.calls.get_mut(&id) else { continue };
+            if self.exposure.affects_uplink(call, REQUESTS) {
+                refused.push(id);
+                continue;
+            }
             call.state = State::Sent;
             call.sent_at = now;
             let cost = if matches!(call.operation, Operation::CloseSession(_)) { CLOSE_COST } else { 1 };
@@ -582,6 +598,7 @@ impl Relay {
             }
             self.stats.request_frames += 1;
         }
+        refused.into_iter().for_each(|id| self.on_rejected(id, &refusal(), now));
     }
 }
 

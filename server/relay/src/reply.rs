@@ -6,6 +6,7 @@ use lockstep_wire::reply::{EndReason, Grant, Rejection, Reply};
 use lockstep_wire::request::SessionProof;
 use lockstep_wire::{CellId, Correlation, FencingToken, Revision, Rows, SessionName, Status, mutant};
 
+use crate::exposure::refusal;
 use crate::{
     Acquired, CALL_MS_MAX, Call, Checked, Closed, Cursor, Error, KEEP_ALIVES, LeaseRelease, LeaseRenewal,
     LockPage, Opened, Operation, PageToken, Relay, Response, SessionHandle, State,
@@ -55,6 +56,9 @@ impl Relay {
                 // Otherwise the lease is about to end, or was granted before this call began.
                 if call.position.take().is_some() { self.enqueue(id) } else { self.delay(id, 0, now) }
             }
+            (Reply::Lock(_), Operation::Watch { .. }) if self.exposure.affects_watch(call) => {
+                self.on_rejected(id, &refusal(), now);
+            }
             (Reply::Lock(view), Operation::Watch { path, is_prefix, cursor }) => {
                 let latest = Cursor::new(self.discovery.cluster(), cell, view.revision);
                 let since = cursor.filter(|it| it.precedes(latest)).map_or(Revision(0), |it| it.revision);
@@ -76,7 +80,7 @@ impl Relay {
         }
     }
 
-    fn on_rejected(&mut self, id: CallId, rejection: &Rejection<'_>, now: Time) {
+    pub(crate) fn on_rejected(&mut self, id: CallId, rejection: &Rejection<'_>, now: Time) {
         if let Some(route) = rejection.route() {
             return self.on_moved(id, route, now);
         }

@@ -4,6 +4,7 @@
 //! keep-alives and needs no timer support. A forked child starts its own thread. In application tests, the
 //! test supplies the environment.
 
+use std::any::Any;
 use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
@@ -30,9 +31,9 @@ use crate::runtime::{clock, log};
 const CONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A connection to a member.
-pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Transport: Any + AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Transport for S {}
+impl<S: Any + AsyncRead + AsyncWrite + Send + Unpin> Transport for S {}
 
 /// A pending connection attempt.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Transport>>> + Send>>;

@@ -1,5 +1,6 @@
 //! The driver's connections. Output is written in order, as soon as the socket accepts it.
 
+use std::any::Any;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
@@ -8,6 +9,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use lockstep_client_core::ConnectionId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 
 use crate::runtime::host::{Connecting, Transport};
 use crate::runtime::tls;
@@ -19,7 +21,10 @@ const READS_BEFORE_TIMER_MAX: usize = 16;
 #[derive(Debug)]
 pub enum SocketEvent {
     /// The connection is established.
-    Connected,
+    Connected {
+        /// Whether it is plaintext, and may leave this host.
+        is_exposed: bool,
+    },
     /// Number of bytes read.
     Received(usize),
     /// The connection failed or closed, with the reason.
@@ -133,6 +138,11 @@ impl Sockets {
     }
 }
 
+fn is_exposed(transport: &dyn Transport) -> bool {
+    let plaintext = (transport as &dyn Any).downcast_ref::<TcpStream>();
+    plaintext.is_some_and(|stream| !stream.peer_addr().is_ok_and(|it| it.ip().to_canonical().is_loopback()))
+}
+
 enum State {
     Connecting(Connecting),
     Open(Box<dyn Transport>),
@@ -151,8 +161,10 @@ impl Socket {
     fn poll(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<SocketEvent>> {
         let transport = match &mut self.state {
             State::Connecting(connecting) => {
-                self.state = State::Open(ready!(connecting.as_mut().poll(cx))?);
-                return Poll::Ready(Ok(SocketEvent::Connected));
+                let transport = ready!(connecting.as_mut().poll(cx))?;
+                let is_exposed = is_exposed(&*transport);
+                self.state = State::Open(transport);
+                return Poll::Ready(Ok(SocketEvent::Connected { is_exposed }));
             }
             State::Open(transport) => transport,
         };

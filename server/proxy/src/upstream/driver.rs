@@ -281,7 +281,12 @@ impl Driver {
 
 fn on_socket_event(core: &mut Relay, connection: ConnectionId, event: SocketEvent, buffer: &[u8], now: Time) {
     match event {
-        SocketEvent::Connected => core.on_connected(connection),
+        SocketEvent::Connected { is_exposed } => {
+            if is_exposed {
+                core.on_exposed(connection);
+            }
+            core.on_connected(connection);
+        }
         SocketEvent::Received(count) => core.on_bytes(connection, &buffer[..count], now),
         SocketEvent::TlsFailed { reason, .. } | SocketEvent::Closed(reason) => {
             core.on_disconnected(connection, &reason, now);
