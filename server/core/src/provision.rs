@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use lockstep_wire::policy::Delegation;
 use lockstep_wire::provision::{Assignment, EmptyNode};
-use lockstep_wire::transport::{CertificateIdentity, CertificateRole, Transport};
+use lockstep_wire::transport::{CertificateRole, Transport};
 use lockstep_wire::{CellSet, ClusterId, NodeId, Status};
 
 use crate::NodeAdmin;
@@ -41,10 +41,8 @@ pub fn authorize(
 ) -> Result<(), Rejection<'static>> {
     let is_open = admins.is_empty() && !transport.is_encrypted;
     let is_node = transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node);
-    if is_node && let Some(Delegation { certificate, token }) = Delegation::decode(token) {
-        let delegated =
-            Transport { certificate: certificate.map(CertificateIdentity::client), ..transport.clone() };
-        return authorize(admins, &delegated, token.as_bytes());
+    if is_node && let Some(delegation) = Delegation::decode(token) {
+        return authorize(admins, &delegation.transport(transport), delegation.token.as_bytes());
     }
     if is_open || is_node || admins.iter().any(|admin| admin.is_caller(transport, token)) {
         return Ok(());
@@ -218,6 +216,7 @@ mod tests {
     use lockstep_wire::Rows;
     use lockstep_wire::policy::TokenHash;
     use lockstep_wire::provision::Contact;
+    use lockstep_wire::transport::CertificateIdentity;
 
     use super::MemberState::{Bootstrapped, Empty, Formatted, Restored, Unknown};
     use super::*;

@@ -11,7 +11,7 @@ use lockstep_wire::diagnosis::Fullness;
 use lockstep_wire::stream::describe_lost_probe;
 use lockstep_wire::{CellId, LOG_CONFLICT_ADVICE, NodeId, Quarantine, ReplicaRole};
 use serde_json::{Value, json};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::activity::CellActivity;
 use crate::cluster::{CONCURRENT_CELLS_MAX, Cluster, query_cells};
@@ -23,6 +23,7 @@ use crate::text::{format_cells, pluralize};
 const WAITING_FOR_INIT: &str = "waiting for init";
 const PARTLY_RESTORED: &str = "partly restored";
 const NEARLY_FULL: &str = "cell nearly full";
+const BACKUP_OVERDUE: &str = "backup overdue";
 
 /// The next step for a group whose members are empty, for `health` and for their own logs.
 pub const LOST_GROUP_ADVICE: &str = "If most nodes of a group have lost their data for good, \
@@ -218,7 +219,16 @@ pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error
         let cluster = cluster.clone();
         async move {
             let replies = timeout_at(end, status::query_with_retry(&cluster, cell)).await;
-            (cell, replies.unwrap_or_default())
+            let replies = replies.unwrap_or_default();
+            if partitioned_followers(&replies).is_empty() {
+                return (cell, replies);
+            }
+            // A node that has just started may have reached the leader before the other members.
+            let again = async {
+                sleep(cluster.timeout.min(status::SETTLE_TIME)).await;
+                status::query_with_retry(&cluster, cell).await
+            };
+            (cell, timeout_at(end, again).await.unwrap_or(replies))
         }
     };
     let (replies, stranger) = tokio::join!(
@@ -226,6 +236,10 @@ pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error
         cluster.describe_stranger(cluster.timeout.min(status::MEMBER_TIMEOUT))
     );
     let mut health = Health { is_drill: cluster.id.is_drill(), ..evaluate(&replies) };
+    if only.is_some() {
+        // The leader of another cell may save the backups.
+        health.findings.retain(|finding| finding.kind != BACKUP_OVERDUE);
+    }
     if let Some(stranger) = stranger {
         let text = format!(
             "{stranger}. Clients with these endpoints can hold the same lock at once. Correct the endpoints, \
@@ -283,6 +297,51 @@ fn check_conflicts(cells: &[(CellId, StatusReplies)]) -> Vec<Finding> {
     findings.collect()
 }
 
+/// Reports that no node saves backups, although one has had a schedule for a whole interval under its leader.
+/// A node that tries to save one reports its own failure.
+fn check_backup_schedule(cells: &[(CellId, StatusReplies)]) -> Option<Finding> {
+    let mut in_lower_cell = BTreeSet::new();
+    let mut finding = None;
+    for (cell, members) in cells {
+        let leader = status::leader(members)?;
+        let node = leader.node;
+        let is_responsible = !in_lower_cell.contains(&node);
+        in_lower_cell.extend(leader.members.iter().map(|member| member.node));
+        if !is_responsible {
+            continue;
+        }
+        if leader.has_backup_schedule {
+            return None;
+        }
+        if members.values().flatten().any(|status| status.is_backup_due && status.term == leader.term) {
+            let text = format!(
+                "node {node} leads the cell but has no `[backup]` table, so it has saved no backup for a \
+                 whole interval; give every node the table, with a rolling restart"
+            );
+            let state = HealthState::Degraded;
+            let cells = vec![*cell];
+            finding.get_or_insert(Finding { state, kind: BACKUP_OVERDUE, node: Some(node), cells, text });
+        }
+    }
+    finding
+}
+
+/// Returns the pairs of voters that respond and follow the leader, but have no link to each other.
+fn partitioned_followers(members: &StatusReplies) -> BTreeSet<[NodeId; 2]> {
+    let listed = status::leader(members).into_iter().flat_map(|leader| &leader.members);
+    let followers: BTreeMap<NodeId, &StatusInfo> = listed
+        .filter(|member| member.is_voter && member.is_reachable)
+        .filter_map(|member| Some((member.node, reply_from(members, member.node)?)))
+        .filter(|(_, status)| status.role == ReplicaRole::Follower)
+        .collect();
+    let mut pairs = BTreeSet::new();
+    for (node, status) in &followers {
+        let others = status.members.iter().filter(|it| !it.is_reachable && followers.contains_key(&it.node));
+        pairs.extend(others.map(|other| [other.node.min(*node), other.node.max(*node)]));
+    }
+    pairs
+}
+
 fn quarantined(members: &StatusReplies, reason: Quarantine) -> BTreeSet<NodeId> {
     let affected =
         members.values().flatten().filter(|status| status.role == ReplicaRole::Quarantined(reason));
@@ -315,7 +374,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
         cell_findings.check_backups(members);
         cell_findings.check_disks(members, &nodes);
         cell_findings.check_duplicates(members);
-        cell_findings.check_probes(members);
+        cell_findings.check_links(members);
         cell_findings.check_access_settings(cells);
         cell_findings.check_node_ids(members, cells);
         if let Some(own) = status::leader(members).map(|it| it.policy).filter(|own| *own != newest_policy) {
@@ -334,6 +393,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
             }
         }
     }
+    findings.extend(check_backup_schedule(cells));
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.state));
     Health { cells: cells.len(), is_drill: false, findings, nodes }
 }
@@ -662,12 +722,19 @@ impl CellFindings {
         }
     }
 
-    /// Reports the pairs of nodes between which only small frames pass.
-    fn check_probes(&mut self, members: &StatusReplies) {
+    /// Reports the pairs of nodes between which only small frames pass, and the followers that have no link.
+    fn check_links(&mut self, members: &StatusReplies) {
         let mut pairs = BTreeSet::new();
         for status in members.values().flatten() {
             let others = status.members.iter().filter(|member| member.is_probe_lost);
             pairs.extend(others.map(|other| [status.node.min(other.node), status.node.max(other.node)]));
+        }
+        for [one, other] in partitioned_followers(members).difference(&pairs) {
+            let text = format!(
+                "nodes {one} and {other} follow the leader but cannot reach each other, so they may be \
+                 unable to elect another; check peer connectivity between them before you stop any node"
+            );
+            self.degraded("followers partitioned", None, text);
         }
         for [one, other] in pairs {
             self.degraded("large frames lost", None, describe_lost_probe(one, other));

@@ -253,6 +253,7 @@ fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<
         state_bytes_max: lockstep_core::STATE_BYTES_MAX,
         timing,
         leader_priority: leader_priority.unwrap_or(NodeConfig::DEFAULT_LEADER_PRIORITY),
+        backup_interval: None,
     };
     if let Some(http) = &file.listen.http {
         split_address("listen.http", http)?;

@@ -87,6 +87,8 @@ pub struct NodeConfig {
     pub timing: Timing,
     /// Leaders move to the healthy voters with the highest priority.
     pub leader_priority: u8,
+    /// The interval of the node's scheduled backups, if it has any. Used for status reports.
+    pub backup_interval: Option<Span>,
 }
 
 impl NodeConfig {
@@ -99,6 +101,7 @@ pub(crate) fn cell_configs(
     superblock: &Superblock,
     shard: ShardView,
     backend: Backend,
+    has_tls: bool,
 ) -> Result<Vec<CellConfig>, NodeError> {
     let members: Vec<Member> = config
         .nodes
@@ -125,6 +128,8 @@ pub(crate) fn cell_configs(
                 members: members.clone(),
                 is_joining: config.is_joining,
                 admins: config.admins.clone(),
+                has_tls,
+                backup_interval: config.backup_interval,
                 io_backend: backend.name(),
                 incarnation: superblock.incarnation,
                 bootstrap_id: BootstrapId(bootstrap_id),

@@ -122,6 +122,7 @@ impl DevCluster {
             shard_cpus: None,
             state_bytes_max: lockstep_core::STATE_BYTES_MAX,
             timing: Timing::default(),
+            backup_interval: None,
         };
         // Start the nodes in parallel, since each must replay its WAL.
         let running: Result<Vec<Node>, NodeError> = std::thread::scope(|scope| {

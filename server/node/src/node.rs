@@ -122,7 +122,7 @@ impl Node {
                 directory: Arc::clone(&directory),
                 superblock,
                 salt: random()?,
-                cells: cell_configs(&config, &superblock, shard, backend)?,
+                cells: cell_configs(&config, &superblock, shard, backend, ingress.tls.is_some())?,
                 peer_address: peer_address.clone(),
                 resolver: resolver.clone(),
                 listeners: listeners.take(),

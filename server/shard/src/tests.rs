@@ -220,6 +220,8 @@ impl Harness {
             round_interval: Span::from_ms(3),
             rebalance_delay: Span::from_ms(0),
             leader_priority: 1,
+            has_tls: false,
+            backup_interval: None,
             cache_bytes_max: CACHE_BYTES_MAX,
             apply_per_iteration: APPLY_PER_ITERATION,
             state_bytes_max: lockstep_core::STATE_BYTES_MAX,

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::secret;
+use crate::transport::{CertificateIdentity, KeyPrefix, Transport};
 
 /// Lets secret scanners recognize a token.
 const TOKEN_PREFIX: &str = "lst_";
@@ -58,19 +59,31 @@ pub struct Delegation<'a> {
     pub certificate: Option<&'a str>,
     /// The text of a bearer token, or empty.
     pub token: &'a str,
+    /// The certificate's key. The cell checks it, because the node's deny-list may be out of date.
+    pub key: KeyPrefix,
 }
 
 impl<'a> Delegation<'a> {
-    /// Returns the credentials of the Hello: `for NAME TOKEN`, where either part may be empty.
+    /// Returns the credentials of the Hello: `for NAME TOKEN KEY`, where the name and the token may be empty.
     pub fn encode(&self) -> BearerToken {
-        BearerToken(format!("{DELEGATION_PREFIX}{} {}", self.certificate.unwrap_or_default(), self.token))
+        let name = self.certificate.unwrap_or_default();
+        BearerToken(format!("{DELEGATION_PREFIX}{name} {} {:x}", self.token, self.key.0))
     }
 
     /// Returns `None` if the credentials are not a delegation.
     pub fn decode(credentials: &'a [u8]) -> Option<Delegation<'a>> {
         let text = std::str::from_utf8(credentials).ok()?.strip_prefix(DELEGATION_PREFIX)?;
-        let (name, token) = text.split_once(' ')?;
-        Some(Delegation { certificate: Some(name).filter(|name| !name.is_empty()), token })
+        let (name, rest) = text.split_once(' ')?;
+        // A delegation without a key must not pass for the node's own credentials.
+        let (token, key) = rest.split_once(' ').unwrap_or((rest, "0"));
+        let key = KeyPrefix(u64::from_str_radix(key, 16).ok()?);
+        Some(Delegation { certificate: Some(name).filter(|name| !name.is_empty()), token, key })
+    }
+
+    /// Returns the node's connection as if the caller had made it.
+    pub fn transport(&self, node: &Transport) -> Transport {
+        let identity = |name| CertificateIdentity { key: self.key, ..CertificateIdentity::client(name) };
+        Transport { certificate: self.certificate.map(identity), ..node.clone() }
     }
 }
 

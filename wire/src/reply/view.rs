@@ -171,6 +171,10 @@ structs! {
         pub backup_warning: &'a str as Detail,
         /// Whether that failure shows that the cluster was rolled back.
         pub is_rolled_back: bool,
+        /// Whether this node saves scheduled backups while it leads the lowest of its cells.
+        pub has_backup_schedule: bool,
+        /// Whether this node has a schedule, and has followed its leader for a whole interval of it.
+        pub is_backup_due: bool,
         /// The cell's lineage on this node.
         pub lineage: Lineage,
         /// The current term.

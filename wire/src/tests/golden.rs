@@ -269,6 +269,8 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     tls_warning: "expired",
     backup_warning: "denied",
     is_rolled_back: true,
+    has_backup_schedule: true,
+    is_backup_due: false,
     lineage: LINEAGE,
     term: Term(4),
     leader: NodeId(1),

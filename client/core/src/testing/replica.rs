@@ -330,6 +330,8 @@ fn config() -> CellConfig {
         round_interval: Span(0),
         rebalance_delay: Span(0),
         leader_priority: 1,
+        has_tls: false,
+        backup_interval: None,
         cache_bytes_max: 0,
         apply_per_iteration: APPLY_PER_ITERATION,
         state_bytes_max: lockstep_core::STATE_BYTES_MAX,

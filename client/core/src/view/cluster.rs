@@ -51,6 +51,10 @@ pub struct StatusInfo {
     pub backup_warning: String,
     /// Whether that failure shows that the cluster was rolled back.
     pub is_rolled_back: bool,
+    /// Whether this node saves scheduled backups while it leads the lowest of its cells.
+    pub has_backup_schedule: bool,
+    /// Whether this node has a schedule, and has followed its leader for a whole interval of it.
+    pub is_backup_due: bool,
     /// The cell's epoch and bootstrap id on this node.
     pub lineage: Lineage,
     /// Its term.
@@ -233,6 +237,8 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             tls_warning: view.tls_warning.to_owned(),
             backup_warning: view.backup_warning.to_owned(),
             is_rolled_back: view.is_rolled_back,
+            has_backup_schedule: view.has_backup_schedule,
+            is_backup_due: view.is_backup_due,
             lineage: view.lineage,
             term: view.term,
             leader: view.leader,

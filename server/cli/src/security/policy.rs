@@ -2,7 +2,8 @@
 
 mod file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -11,7 +12,9 @@ use lockstep_inspect::cluster::{query_any_cell, query_cells, select_cells};
 use lockstep_inspect::table;
 use lockstep_inspect::text::{group_by_message, pluralize};
 use lockstep_wire::CellId;
-use lockstep_wire::policy::{ANY_NAMESPACE, Permission, Policy, PolicyId, Principal, PrincipalId, checksum};
+use lockstep_wire::policy::{
+    ANONYMOUS, ANY_NAMESPACE, Permission, Policy, PolicyId, Principal, PrincipalId, checksum,
+};
 use serde_json::json;
 
 use crate::connection::ClusterArgs;
@@ -139,7 +142,8 @@ fn check(policy: &Policy, only: Option<&str>) -> String {
 fn explain(policy: &Policy, principal: &Principal) -> String {
     let mut heading = vec![escape(&principal.name)];
     if principal.is_cluster_admin {
-        heading.push("cluster admin".to_owned());
+        let condition = if principal.name == ANONYMOUS { " (only without TLS)" } else { "" };
+        heading.push(format!("cluster admin{condition}"));
     }
     heading.extend(file::principal_quotas(principal));
     let rows = principal.grants.keys().map(|namespace| {
@@ -182,20 +186,59 @@ fn changes(old: &Policy, new: &Policy) -> Vec<String> {
     kinds.map(|(kind, names)| format!("{kind}: {}", names.join(", "))).collect()
 }
 
+/// Whether the policy has a cluster admin whose name starts with `prefix`.
+fn has_admin(policy: &Policy, prefix: &str) -> bool {
+    policy
+        .principals
+        .values()
+        .any(|principal| principal.is_cluster_admin && principal.name.starts_with(prefix))
+}
+
+/// Whether all members of `cells` have loopback addresses, so that a token reaches them without TLS.
+async fn is_on_loopback(client: &Client, cells: &[CellId]) -> Result<bool, Error> {
+    let mut addresses = BTreeSet::new();
+    for cell in cells {
+        addresses.extend(client.status(*cell).await?.members.into_iter().map(|member| member.address));
+    }
+    // A connection to the unspecified address goes over loopback.
+    let is_loopback = |it: SocketAddr| it.ip().to_canonical().is_loopback() || it.ip().is_unspecified();
+    for address in addresses.iter().filter(|address| !address.is_empty()) {
+        if !tokio::net::lookup_host(address).await.is_ok_and(|mut resolved| resolved.all(is_loopback)) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 async fn apply(path: &Path, is_dry_run: bool, mut cluster: ClusterArgs) -> Result<u8, Error> {
     let policy = load(path)?;
     let cells = cluster.discover_unique(None).await?;
+    let has_tls = cluster.credentials.tls.is_some();
+    if has_tls && has_admin(&policy, ANONYMOUS) {
+        let detail = "anonymous cannot be a cluster admin in a cluster with TLS; \
+            give `cluster_admin` to a cert: or token: principal instead";
+        return Err(invalid(path, detail.to_owned()));
+    }
     let client = cluster.connect().await?;
     let before = query_cells(&cells, |cell| {
         let client = client.clone();
         async move { client.policy(cell).await }
     })
     .await;
-    let has_admin = policy.principals.values().any(|principal| principal.is_cluster_admin);
-    if !has_admin && before.iter().flatten().any(|info| !info.is_node_admin) {
-        let detail = "this policy would lock out the operators: set `cluster_admin = true` for a principal, \
-            or apply it as one of the nodes' `admins`";
-        return Err(invalid(path, detail.to_owned()));
+    // In the other cells, the caller remains an admin under any policy, or can change nothing.
+    let needs_admin = |cell: &CellId| before[usize::from(cell.0)].as_ref().is_ok_and(|it| !it.is_node_admin);
+    let at_risk: Vec<CellId> = cells.iter().copied().filter(needs_admin).collect();
+    let keeps_admin = at_risk.is_empty()
+        || has_admin(&policy, if has_tls { "cert:" } else { ANONYMOUS })
+        || (has_admin(&policy, "token:") && (has_tls || is_on_loopback(&client, &at_risk).await?));
+    if !keeps_admin {
+        let advice = if has_tls {
+            "set `cluster_admin = true` for a principal, or apply it as one of the nodes' `admins`"
+        } else {
+            "without TLS, no certificate can connect, and a token only if all nodes have loopback addresses. \
+             Enable TLS, or set `cluster_admin = true` for `anonymous`, which makes every client an admin"
+        };
+        return Err(invalid(path, format!("this policy would lock out the operators: {advice}")));
     }
     let newest = before.iter().flatten().max_by_key(|info| info.id);
     newest.iter().flat_map(|info| changes(&info.policy, &policy)).for_each(|line| print(&line));

@@ -30,6 +30,7 @@ impl Cell {
             is_serving: self.leader_state.is_serving(),
             is_fresh: self.watches.is_fresh(),
             has_leader: self.raft.leader().is_some(),
+            has_tls: self.config.has_tls,
         }
     }
 

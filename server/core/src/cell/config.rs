@@ -29,6 +29,10 @@ pub struct CellConfig {
     pub is_joining: bool,
     /// Principals that administer the cluster regardless of its policy.
     pub admins: Vec<NodeAdmin>,
+    /// Whether the node uses TLS.
+    pub has_tls: bool,
+    /// The interval of the node's scheduled backups, if it has any. Used for status reports.
+    pub backup_interval: Option<Span>,
     /// The name of the node's I/O backend, for Status replies.
     pub io_backend: &'static str,
     /// Incarnation of this node's data directory.

@@ -72,6 +72,7 @@ impl Cell {
                 self.stop_leading(backlog, fx);
             }
             RaftEvent::LeaderChanged { leader } => {
+                self.health.backup_due = self.config.backup_interval.map(|interval| now + interval);
                 if leader != self.config.node {
                     fx.push(Effect::Report(Report::Following { term: self.raft.term(), leader }));
                 }

@@ -14,7 +14,7 @@ use crate::effect::Effects;
 use crate::raft::Stall;
 use crate::time::{Span, Time};
 
-/// The state of the node, which the host reports for status replies only.
+/// The state of the node, for status replies only.
 #[derive(Debug, Default)]
 pub(crate) struct NodeHealth {
     /// See [`crate::Input::TlsWarning`].
@@ -23,6 +23,8 @@ pub(crate) struct NodeHealth {
     pub(crate) backup_warning: String,
     /// See [`crate::Input::BackupWarning`].
     pub(crate) is_rolled_back: bool,
+    /// One backup interval after this replica began to follow its leader.
+    pub(crate) backup_due: Option<Time>,
     /// See [`crate::Input::DirectoryLost`].
     pub(crate) is_directory_lost: bool,
     /// See [`crate::Input::DuplicateNode`].
@@ -127,6 +129,8 @@ impl Cell {
             tls_warning: &self.health.tls_warning,
             backup_warning: &self.health.backup_warning,
             is_rolled_back: self.health.is_rolled_back,
+            has_backup_schedule: self.config.backup_interval.is_some(),
+            is_backup_due: !self.raft.is_leader() && self.health.backup_due.is_some_and(|due| due <= now),
             lineage: self.lineage(),
             term: self.raft.term(),
             leader,

@@ -82,6 +82,41 @@ fn failed_backup_degrades_the_cluster() {
 }
 
 #[test]
+fn backup_is_overdue_only_if_no_responsible_leader_has_a_schedule() {
+    let waiting = |term: u64| {
+        healthy_except(2, |node| {
+            node.has_backup_schedule = true;
+            node.is_backup_due = true;
+            node.term.0 += term;
+        })
+    };
+    let is_overdue =
+        |first, second| check_backup_schedule(&[(CellId(0), first), (CellId(1), second)]).is_some();
+    let led_by = |node| {
+        let members = vec![member(node)];
+        let leader = StatusInfo { has_backup_schedule: true, members, ..status(node, ReplicaRole::Leader) };
+        StatusReplies::from([(format!("n{node}:1"), Ok(leader))])
+    };
+    assert!(is_overdue(waiting(0), led_by(2)), "node 2 does not lead its lowest cell");
+    assert!(!is_overdue(waiting(0), led_by(4)), "another group takes over");
+    assert!(!is_overdue(waiting(1), healthy()), "node 2 has followed another leader");
+    assert!(!is_overdue(healthy(), healthy()), "no node has a schedule");
+}
+
+#[test]
+fn followers_are_partitioned_only_if_both_respond_and_reach_the_leader() {
+    let cut = || healthy_except(2, |node| node.members[2].is_reachable = false);
+    assert!(report(cut(), 1).contains("; followers partitioned\ncell 0: nodes 2 and 3 "));
+    let mut stopped = cut();
+    stopped.insert("n3:1".to_owned(), no_response());
+    let mut starting = cut();
+    starting.get_mut("n1:1").unwrap().as_mut().unwrap().members[2].is_reachable = false;
+    for members in [stopped, starting] {
+        assert!(!report(members, 1).contains("followers partitioned"));
+    }
+}
+
+#[test]
 fn four_of_five_voters_is_not_at_risk() {
     let mut members = healthy_except(1, |leader| {
         leader.members.extend([member(4), member(5)]);

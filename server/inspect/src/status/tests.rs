@@ -15,6 +15,8 @@ pub(crate) fn status(node: u16, role: ReplicaRole) -> StatusInfo {
         tls_warning: String::new(),
         backup_warning: String::new(),
         is_rolled_back: false,
+        has_backup_schedule: false,
+        is_backup_due: false,
         lineage: lockstep_wire::Lineage::default(),
         term: Term(4),
         leader: NodeId(1),

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use lockstep_core::Span;
 use lockstep_node::status::StatusHandle;
 use lockstep_node::{BackupStats, NodeError};
 use lockstep_tls::ServerOptions;
@@ -20,7 +21,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::directory::READ_ONLY_ADVICE;
@@ -116,6 +118,11 @@ impl BackupConfig {
         self.interval + self.timeout * u32::from(cell.0) / u32::from(cells)
     }
 
+    /// The time between backups.
+    pub(crate) fn interval(&self) -> Span {
+        Span(u64::try_from(self.interval.as_nanos()).expect("the interval is at most a year"))
+    }
+
     /// The prefix that the backups are saved to. It ends with a slash.
     pub(crate) fn prefix(&self) -> &ObjectUrl {
         &self.prefix
@@ -167,7 +174,8 @@ fn lockstep(arguments: &[OsString]) -> Command {
 pub(crate) fn start(config: BackupConfig, cells: u16, node: StatusHandle) -> Result<(), NodeError> {
     let kernel = NodeError::kernel("cannot start the backup thread");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(kernel)?;
-    let scheduler = Scheduler { config, cells, node, stats: BackupStats::default(), error: None };
+    let scheduler =
+        Scheduler { config, cells, node, stats: BackupStats::default(), error: None, cancelled: None };
     scheduler.node.ingress.backups.send_replace(Some(scheduler.stats));
     let thread = std::thread::Builder::new().name("backup".to_owned());
     thread.spawn(move || runtime.block_on(scheduler.run())).map(drop).map_err(kernel)
@@ -199,6 +207,8 @@ struct Scheduler {
     stats: BackupStats,
     /// The failure that the node reports.
     error: Option<BackupError>,
+    /// Ends when the child that was last cancelled has exited.
+    cancelled: Option<JoinHandle<()>>,
 }
 
 impl Scheduler {
@@ -277,7 +287,15 @@ impl Scheduler {
     }
 
     /// Returns `None` if the backup was cancelled because this node lost leadership.
-    async fn run_child(&self, period: Duration) -> Result<Option<Output>, String> {
+    async fn run_child(&mut self, period: Duration) -> Result<Option<Output>, String> {
+        // A process that waits for a hung file system may survive SIGKILL, and each retry would add another.
+        if let Some(cancelled) = &mut self.cancelled
+            && timeout(2 * CANCEL_TIMEOUT, cancelled).await.is_err()
+        {
+            let prefix = &self.config.prefix;
+            return Err(format!("an earlier backup cannot be stopped; check whether {prefix} hangs"));
+        }
+        self.cancelled = None;
         let failed = |error| format!("cannot run `lockstep snapshot save`: {error}");
         let scheduled = format!("--scheduled={}ms", period.as_millis());
         let mut child = lockstep(&self.config.arguments).arg(scheduled).spawn().map_err(failed)?;
@@ -288,7 +306,7 @@ impl Scheduler {
                 sleep(RUNNING_POLL_INTERVAL).await;
             }
         };
-        let cancelled = tokio::select! {
+        let outcome = tokio::select! {
             (status, stdout, stderr) = async { tokio::join!(child.wait(), stdout, stderr) } => {
                 return Ok(Some(Output { status: status.map_err(failed)?, stdout, stderr }));
             }
@@ -298,14 +316,8 @@ impl Scheduler {
                 Err(format!("not finished within {limit}; check the store, or raise `backup.timeout`"))
             }
         };
-        // A child has no id once it is reaped, so this cannot signal another process.
-        if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
-            let _ = kill_process(pid, Signal::TERM);
-        }
-        if timeout(CANCEL_TIMEOUT, child.wait()).await.is_err() {
-            let _ = child.kill().await;
-        }
-        cancelled
+        self.cancelled = Some(tokio::spawn(cancel(child)));
+        outcome
     }
 
     fn set_error(&mut self, error: Option<BackupError>) {
@@ -316,6 +328,17 @@ impl Scheduler {
             self.node.ingress.set_backup_warning(message, self.stats.is_rolled_back);
             self.error = error;
         }
+    }
+}
+
+/// Stops a child, and waits until it has exited.
+async fn cancel(mut child: Child) {
+    // A child has no id once it is reaped, so this cannot signal another process.
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+        let _ = kill_process(pid, Signal::TERM);
+    }
+    if timeout(CANCEL_TIMEOUT, child.wait()).await.is_err() {
+        let _ = child.kill().await;
     }
 }
 

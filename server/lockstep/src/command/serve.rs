@@ -176,6 +176,8 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let is_drill = directory.cluster().is_drill();
     let leader_priority = settings.node.leader_priority;
     settings.node.state_bytes_max = choose_quota(&settings, directory.placement());
+    let backup = settings.backup.take().filter(|_| !is_drill);
+    settings.node.backup_interval = backup.as_ref().map(schedule::BackupConfig::interval);
     let running = Node::start(settings.node, directory, ports, tls, backend)?;
     let http = http.and_then(|listener| Some((listener.local_addr().ok()?, listener)));
     let http = match http {
@@ -189,7 +191,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         tracing::warn!(
             "this cluster is a restore drill: it saves no scheduled backup, and no real client may use it"
         );
-    } else if let Some(config) = settings.backup {
+    } else if let Some(config) = backup {
         schedule::start(config, cells, running.status_handle())?;
     }
     let proxy =

@@ -161,6 +161,33 @@ fn only_a_successful_backup_clears_the_rollback_alert() {
 }
 
 #[test]
+fn leader_without_a_schedule_makes_backups_overdue_after_an_interval() {
+    let mut fleet = Fleet::configure(3, 1, "timing.rebalance_delay_ms = 0");
+    create_location(&fleet);
+    fleet.init(3);
+    let cli = fleet.offline().at(&[1, 2, 3].map(|node| fleet.client(node)));
+    let config = cli.read("config");
+    let mut schedule_on_node_3 = |interval: &str| {
+        let url = cli.path("backups");
+        cli.write("config", &format!("backup = {{ url = {url:?}, interval = '{interval}' }}\n{config}"));
+        fleet.start_nodes(&[3]);
+        cli.eventually("transfer-leader --to 1", 0, "");
+    };
+    // As during the rolling restart that adds the table.
+    schedule_on_node_3("1h");
+    cli.eventually("health", 0, "healthy");
+    schedule_on_node_3("4s");
+    cli.eventually("health", 1, "; backup overdue\ncell 0: node 1 ");
+    let changed = std::time::Instant::now();
+    cli.eventually("transfer-leader --to 2", 0, "");
+    let health = cli.run("health");
+    assert!(!health.contains("overdue") || changed.elapsed().as_secs() >= 4, "{health:?}");
+    cli.eventually("health", 1, "; backup overdue\ncell 0: node 2 ");
+    cli.eventually("transfer-leader --to 3", 0, "");
+    cli.eventually("health", 0, "healthy");
+}
+
+#[test]
 fn overtaken_save_is_not_a_rollback() {
     // The other cells keep the save busy until it is stopped.
     let fleet = Fleet::start(1, 16);

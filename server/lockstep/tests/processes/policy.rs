@@ -120,6 +120,53 @@ fn partial_apply_is_reported_and_restored_as_the_newest_policy() {
 }
 
 #[test]
+fn policy_whose_admins_cannot_connect_is_refused() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    cli.write("policy.toml", "[principals.'cert:ops']\ncluster_admin = true");
+    cli.fails("policy apply policy.toml", 2, "would lock out the operators");
+    let hash = cli.ok("token create ops");
+    cli.write(
+        "policy.toml",
+        &format!("[principals.'token:ops']\ntokens = ['{}']\ncluster_admin = true", hash.trim()),
+    );
+    cli.prints("policy apply policy.toml", "applied policy version 1");
+}
+
+#[test]
+fn anonymous_is_no_admin_once_the_cluster_has_tls() {
+    let mut cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    // The command would hide a fault of the node.
+    let mut policy = Policy::default();
+    policy.declare("anonymous").is_cluster_admin = true;
+    block_on(async {
+        let client = Client::connect(Config::from(cluster.nodes[0].client.to_string())).await.unwrap();
+        client.apply_policy(CellId(0), 1, &policy).await.unwrap();
+    });
+    cli.write("policy.toml", &cli.ok("policy show"));
+    cli.ok("snapshot save backup");
+    cluster.kill(0);
+    configure(&cluster, 0, "admins = ['cert:admin']");
+    cluster.enable_tls("");
+    let admin = cli.with_flags(&cluster.tls_flags("admin"));
+    let anonymous = cli.with_env("LOCKSTEP_TLS_CA", "certs/ca.crt");
+    let check = |cluster: &mut Cluster| {
+        cluster.start_node(0);
+        admin.eventually("policy show", 0, "cluster_admin = true");
+        for line in ["snapshot save stolen", "policy show", "lock /ls/shop/job -- true", "get /ls/shop/job"] {
+            anonymous.fails(line, 77, "anonymous lacks");
+        }
+        assert_eq!(anonymous.json("whoami")["cluster_admin"], false);
+        admin.fails("policy apply policy.toml", 2, "anonymous cannot be a cluster admin");
+    };
+    check(&mut cluster);
+    cluster.wipe();
+    cli.ok("restore --config node-1.toml --epoch 1 --grace 0s backup");
+    check(&mut cluster);
+}
+
+#[test]
 fn security_guide_works_as_written() {
     let blocks = include_str!("../../../../docs/ops/security.md").split("```sh\n").skip(1);
     let script: String = blocks.filter_map(|block| block.split("```").next()).collect();

@@ -35,7 +35,7 @@ fn configuration(fleet: &Fleet, proxy_port: u16) -> String {
 }
 
 /// Returns the response to an HTTPS request with the administrator's certificate.
-fn get(cli: &Cli, address: SocketAddr, path: &str) -> String {
+pub(crate) fn get(cli: &Cli, address: SocketAddr, path: &str) -> String {
     let mut options = ClientOptions::default();
     options.ca = Some(cli.path("certs/ca.crt"));
     options.cert = Some(cli.path("certs/ops.crt"));
@@ -78,7 +78,8 @@ fn every_section_of_the_guides_configuration_works() {
     shop.fails("lock /ls/demo/job -- true", 77, "");
 
     ops.eventually("snapshot list backups", 0, ".backup");
-    let policy = include_str!("../../../../docs/ops/setup.md").rsplit("```toml\n").next().unwrap();
+    let mut blocks = include_str!("../../../../docs/ops/setup.md").split("```toml\n");
+    let policy = blocks.find(|block| block.contains("[principals.\"cert:shop\"]")).unwrap();
     offline.write("policy.toml", policy.split_once("```").unwrap().0);
     ops.ok("policy apply policy.toml");
     shop.ok("lock /ls/shop-jobs/report --min-hold 23h -- true");

@@ -14,7 +14,10 @@ use socket2::{Domain, Socket, Type};
 use crate::WAIT_TIMEOUT;
 use crate::cli::{Cli, await_stderr};
 use crate::cluster::{Cluster, free_port};
+use crate::nodes::await_retired;
 use crate::policy::two_tenants;
+use crate::support::disaster::tls_flags;
+use crate::support::groups::Fleet;
 use crate::support::http::http_get;
 use crate::support::reserve_files;
 
@@ -173,4 +176,31 @@ fn missing_credentials_are_not_logged_but_a_missing_permission_is() {
     let from = format!("from={CALLER}:");
     let log = await_stderr(cluster.process(0), &from);
     assert!(log.lines().filter(|line| line.contains(&from)).all(|line| line.contains("token:pay")), "{log}");
+}
+
+#[test]
+fn removed_node_with_an_old_deny_list_serves_no_denied_certificate() {
+    let tls = "tls = { ca = 'ROOT/certs/ca.crt', cert = 'ROOT/certs/{name}.crt', \
+        key = 'ROOT/certs/{name}.key', deny_list = 'ROOT/denied-{name}' }";
+    let mut fleet = Fleet::configure(1, 1, &format!("admins = ['cert:ops', 'cert:root']\n{tls}"));
+    let offline = fleet.offline();
+    for command in ["ca prod", "client ops", "client root"] {
+        offline.ok(&format!("cert {command}"));
+    }
+    for name in [1, 2].map(|node| fleet.name(node)) {
+        offline.ok(&format!("cert node {name} --host {name}"));
+        offline.write(&format!("denied-{name}"), "");
+    }
+    let flags = |name| tls_flags(name).split(' ').map(str::to_owned).collect::<Vec<_>>();
+    fleet.flags = flags("root");
+    fleet.init(1);
+    fleet.move_cells(1, "0", &[2]);
+    await_retired(fleet.process(1), 1);
+    offline.write(&format!("denied-{}", fleet.name(2)), &offline.ok("cert show --fingerprint certs/ops.crt"));
+    fleet.cli(2).with_flags(&flags("ops")).eventually("whoami", 77, "deny-list");
+    let response = crate::wait_until("the dashboard reaches the cell", WAIT_TIMEOUT, || {
+        let response = crate::setup::get(&offline, fleet.http(1), "/api/lock?name=/ls/shop/job");
+        (!response.starts_with("HTTP/1.1 503")).then_some(response)
+    });
+    assert!(response.starts_with("HTTP/1.1 401") && response.contains("deny-list"), "{response}");
 }

@@ -536,6 +536,8 @@ impl Plan {
                     members: members.clone(),
                     is_joining: false,
                     admins: Vec::new(),
+                    has_tls: false,
+                    backup_interval: None,
                     io_backend: "simulated",
                     incarnation,
                     bootstrap_id: BootstrapId(rng.bytes_16()),

@@ -124,9 +124,6 @@ fn add_principal(policy: &mut Policy, key: &Text, table: &PrincipalTable) -> Res
     if name.starts_with("token:") == table.tokens.is_empty() {
         return Err(at(key, "`tokens` is required for a token: principal, and not allowed for any other"));
     }
-    if name == ANONYMOUS && table.cluster_admin {
-        return Err(at(key, "anonymous cannot be a cluster admin"));
-    }
     let principal = policy.declare(name);
     if principal.name != *name {
         return Err(at(
@@ -293,7 +290,6 @@ mod tests {
             ("HASH", "HASH\", \"HASH", "line 2: this token is already listed"),
             ("max_sessions", "sessions", "line 3: unknown field"),
             ("= 5", "= -5", "line 3: "),
-            ("cert:ops", "anonymous", "line 4: anonymous cannot"),
             ("true", "", "line 5: "),
             ("shop", "\"/ls/shop\"", "line 6: invalid namespace"),
             ("shop", "\"shop-*\"", "line 6: invalid namespace"),

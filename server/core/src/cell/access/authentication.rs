@@ -205,15 +205,16 @@ impl<'a> Authorizer<'a> {
         transport: &Transport,
         token: &[u8],
     ) -> Result<Credentials, HelloRejection> {
-        if transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node)
-            && let Some(Delegation { certificate, token }) = Delegation::decode(token)
-        {
-            let delegated =
-                Transport { certificate: certificate.map(CertificateIdentity::client), ..transport.clone() };
-            return self.authenticate(&delegated, token.as_bytes());
-        }
         let reject =
             |detail: &str| Err(HelloRejection { status: Status::Unauthenticated, detail: detail.to_owned() });
+        if transport.certificate.as_ref().is_some_and(|it| it.role == CertificateRole::Node)
+            && let Some(delegation) = Delegation::decode(token)
+        {
+            if self.access.is_denied(delegation.key) {
+                return reject(ON_DENY_LIST);
+            }
+            return self.authenticate(&delegation.transport(transport), delegation.token.as_bytes());
+        }
         let mut caller = match transport.certificate.as_ref().map(|it| (it.role, &it.name)) {
             Some((CertificateRole::Proxy, _)) => return reject("a proxy certificate cannot act as a client"),
             _ if !token.is_empty() && transport.is_remote() && !transport.is_encrypted => {
@@ -451,7 +452,13 @@ impl<'a> Authorizer<'a> {
         matches!(subject.authority, Authority::NodeAdmin | Authority::Open)
             || self
                 .principal(subject)
-                .is_some_and(|it| (it.is_cluster_admin && !subject.is_relayed()) || test(it))
+                .is_some_and(|it| (self.is_cluster_admin(it) && !subject.is_relayed()) || test(it))
+    }
+
+    /// Whether an entry of the policy has `cluster_admin` in effect. With TLS, `anonymous` never has. A policy
+    /// from a cluster without TLS can grant it, and survives both a conversion and a restore.
+    pub(crate) fn is_cluster_admin(&self, principal: &Principal) -> bool {
+        principal.is_cluster_admin && !(self.has_tls && principal.name == ANONYMOUS)
     }
 
     /// The caller's entry in the policy, if its permissions come from there.

@@ -106,6 +106,7 @@ pub(crate) struct Authorizer<'a> {
     /// Whether this replica has recently applied everything that the leader committed.
     pub(super) is_fresh: bool,
     pub(super) has_leader: bool,
+    pub(super) has_tls: bool,
 }
 
 impl Authorizer<'_> {

@@ -129,7 +129,10 @@ impl Cell {
             ..Principal::new(self.authorizer().identify(call.connection).1)
         };
         let encoded = match (is_excerpt, self.authorizer().principal(call.subject)) {
-            (true, Some(principal)) => policy.encode_excerpt(principal),
+            (true, Some(principal)) => {
+                let is_cluster_admin = self.authorizer().is_cluster_admin(principal);
+                policy.encode_excerpt(&Principal { is_cluster_admin, ..principal.clone() })
+            }
             (true, None) => policy.encode_excerpt(&unrestricted()),
             (false, _) => policy.encode(),
         };

@@ -282,6 +282,8 @@ impl Harness {
             round_interval: Span::from_ms(3),
             rebalance_delay: Span(0),
             leader_priority: 1,
+            has_tls: false,
+            backup_interval: None,
             cache_bytes_max,
             apply_per_iteration,
             state_bytes_max,

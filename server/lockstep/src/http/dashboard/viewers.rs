@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, StatusCode};
 use lockstep_client::{BearerToken, Client, Config, Credentials, Tls, TokenSource};
 use lockstep_tls::ServerState;
 use lockstep_wire::policy::Delegation;
-use lockstep_wire::transport::Transport;
+use lockstep_wire::transport::{KeyPrefix, Transport};
 use tokio::sync::Semaphore;
 
 use crate::http::credentials;
@@ -37,7 +37,8 @@ pub(super) fn hello_token(
     }
     let certificate = transport.certificate.as_ref().map(|identity| &*identity.name);
     let token = token.as_ref().map_or("", BearerToken::expose);
-    Ok(Some(Delegation { certificate, token }.encode()))
+    let key = transport.certificate.as_ref().map_or(KeyPrefix::NONE, |identity| identity.key);
+    Ok(Some(Delegation { certificate, token, key }.encode()))
 }
 
 /// A connected viewer.
@@ -144,7 +145,7 @@ mod tests {
 
     #[test]
     fn viewer_cannot_supply_a_delegation() {
-        let forged = Delegation { certificate: Some("ops"), token: "" }.encode();
+        let forged = Delegation { certificate: Some("ops"), token: "", key: KeyPrefix::NONE }.encode();
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, format!("Bearer {}", forged.expose()).parse().unwrap());
         assert!(hello_token(&plaintext("127.0.0.1:1"), &headers, None).is_err());

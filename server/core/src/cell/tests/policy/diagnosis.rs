@@ -93,7 +93,7 @@ fn delegation_has_only_the_permissions_of_the_caller() {
     let hello = |harness: &Harness, role, certificate, token| {
         let own = Some(CertificateIdentity { role, ..CertificateIdentity::client("pay") });
         let transport = Transport { is_encrypted: true, remote: None, certificate: own };
-        let credentials = Delegation { certificate, token }.encode();
+        let credentials = Delegation { certificate, token, key: KeyPrefix::NONE }.encode();
         harness.cell(1).authenticate(&transport, credentials.expose().as_bytes()).map_err(|it| it.status)
     };
     let mut harness = Harness::serving(1);
