@@ -88,6 +88,18 @@ groups:
           summary: "A leader cannot reach node {{ $labels.member }}."
           runbook_url: docs/ops/runbook.md#a-node-is-unreachable-or-rejected
 
+      # Both nodes follow the leader, so the cell works until that leader fails.
+      - alert: LockstepFollowersPartitioned
+        expr: |
+          min by (cluster, instance, member) (lockstep_raft_peer_connected == 0
+            and on (cluster, cell, instance) lockstep_raft_has_leader == 1
+            and on (cluster, cell, member) voter:lockstep_raft_member_reachable:max == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach node {{ $labels.member }}, so they may be unable to elect a new leader."
+          runbook_url: docs/ops/runbook.md#followers-cannot-reach-each-other
+
       - alert: LockstepMemberStalled
         expr: max by (cluster, member) (lockstep_raft_member_stalled) == 1
         for: 1m

@@ -122,6 +122,28 @@ tests:
 
   - interval: 1m
     input_series:
+      # Node 1 leads. Node 2 (b) cannot reach node 3, node 4 is down, and node 5 (e) is cut off from all.
+      - {series: 'lockstep_raft_member_reachable{cell="0",instance="a",member="2"}', values: 1+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="0",instance="a",member="3"}', values: 1+0x30}
+      - {series: 'lockstep_raft_member_reachable{cell="0",instance="a",member="4"}', values: 0+0x30}
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="b"}', values: 1+0x30}
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="c"}', values: 1+0x30}
+      - {series: 'lockstep_raft_has_leader{cell="0",instance="e"}', values: 0+0x30}
+      - {series: 'lockstep_raft_peer_connected{cell="0",instance="b",member="1"}', values: 1+0x30}
+      - {series: 'lockstep_raft_peer_connected{cell="0",instance="b",member="3"}', values: 0+0x30}
+      - {series: 'lockstep_raft_peer_connected{cell="0",instance="b",member="4"}', values: 0+0x30}
+      - {series: 'lockstep_raft_peer_connected{cell="0",instance="e",member="2"}', values: 0+0x30}
+      # This link returns in time.
+      - {series: 'lockstep_raft_peer_connected{cell="0",instance="c",member="2"}', values: 0 0 1+0x28}
+    alert_rule_test:
+      - {alertname: LockstepFollowersPartitioned, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepFollowersPartitioned",alertstate="firing"})'
+        eval_time: 5m
+        exp_samples: [{labels: '{instance="b",member="3"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'lockstep_raft_member_stalled{cell="0",member="2"}', values: 1+0x30}
       - {series: 'lockstep_raft_member_stalled{cell="0",member="3"}', values: 0+0x30}
     alert_rule_test:

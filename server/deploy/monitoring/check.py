@@ -240,6 +240,7 @@ def main(stack):
     expect_data("the cluster is up", [
         "sum(up) == 6",
         f"sum(lockstep_raft_member_reachable) == {CELLS * (len(NODES) - 1)}",
+        f"sum(lockstep_raft_peer_connected) == {CELLS * len(NODES) * (len(NODES) - 1)}",
         f"lockstep_proxy_cells_connected == {CELLS}",
         f'sum(lockstep_connections{{kind="proxy"}}) >= {CELLS}',
         "min(lockstep_wal_space_available_bytes) > 0",

@@ -183,6 +183,8 @@ pub struct CellStatus {
     pub is_quarantined: bool,
     /// On the leader, the other members.
     pub members: Vec<MemberStatus>,
+    /// On a voter, the other voters, and whether this replica has a link to each.
+    pub links: BTreeMap<NodeId, bool>,
     /// Whether a namespace of the cell is in its post-restore grace period.
     pub in_grace_period: bool,
     /// Number of route rows.
@@ -233,11 +235,14 @@ impl CellStatus {
                 lag,
             }
         };
+        let is_voter = raft.membership().is_voter(own);
+        let peers = raft.membership().voters().filter(|node| is_voter && *node != own);
         CellStatus {
             cell: id,
             has_leader: raft.has_quorum_contact(now),
             is_leader: raft.is_leader(),
-            is_voter: raft.membership().is_voter(own),
+            is_voter,
+            links: peers.map(|node| (node, raft.is_reachable(node, now))).collect(),
             heartbeat_gap: raft.longest_heartbeat_gap(now),
             policy_version: table.policy_id().version,
             is_commit_stalled: raft.is_stalled(Stall::Commit),

@@ -296,6 +296,8 @@ fn encode_cells(out: &mut DescriptorEncoder<'_>, shards: &[StatusReport]) -> fmt
         gauge(it.is_stalled)
     })?;
     members.encode(out, "raft_member_lag_entries", "Entries behind the leader.", |it| gauge(it.lag))?;
+    let links = cells.split("member", |cell| cell.links.clone());
+    links.encode(out, "raft_peer_connected", "Whether this voter can reach the other voter.", gauge)?;
 
     cells.encode(
         out,
