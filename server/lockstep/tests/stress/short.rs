@@ -1,5 +1,6 @@
 //! The runs that every change must pass. Each takes seconds.
 
+mod checks;
 mod flood;
 mod groups;
 mod kernel;
