@@ -129,8 +129,10 @@ fn assess(report: &mut Report, rounds: &[Round], quota: u32) {
 /// The write quota belongs to a namespace, so both tenants can use the generator's principal.
 fn apply_policy(cluster: &Cluster, victim: &str, noisy: &str, quota: u32) -> anyhow::Result<()> {
     let principal = if cluster.tls.is_some() { "cert:admin" } else { "anonymous" };
+    // A policy needs an admin that could connect, with or without TLS. No token has this hash.
+    let hash = "0".repeat(64);
     let policy = format!(
-        "[principals.'cert:ops']\ncluster_admin = true\n[principals.'{principal}']\n\
+        "[principals.'token:ops']\ntokens = ['sha256:{hash}']\ncluster_admin = true\n[principals.'{principal}']\n\
          [namespaces.'{victim}']\nlock = ['{principal}']\n\
          [namespaces.'{noisy}']\nlock = ['{principal}']\nmax_writes_per_second = {quota}\n"
     );
