@@ -399,7 +399,8 @@ impl Group {
 
     /// Returns whether all processes have exited or are unkillable. Reports lingering processes once.
     fn is_finished(&mut self) -> bool {
-        if !self.has_remaining_processes() && !(self.has_hidden && self.has_hidden_members()) {
+        let has_survivors = self.has_remaining_processes() || (self.has_hidden && self.has_hidden_members());
+        if !has_survivors {
             return true;
         }
         if let Phase::Killed { at, is_survivor_reported } = &mut self.phase {
