@@ -101,11 +101,9 @@ func (l *lifetime) extend(sentAt clock.Instant, v validity) {
 		return
 	}
 	deadline := sentAt.Add(millis(v.WaitedMS + *v.ValidMS))
-	// After a suspend, the monotonic deadline is too late.
-	wasInDoubt := !clock.Now().Wall.Before(l.deadline.Wall)
 	// Keeping the later one would disable the check after a backward step of the wall clock.
 	l.deadline.Wall = deadline.Wall
-	if wasInDoubt || deadline.Monotonic.After(l.deadline.Monotonic) {
+	if deadline.Monotonic.After(l.deadline.Monotonic) {
 		l.deadline.Monotonic = deadline.Monotonic
 		if l.timer != nil {
 			l.timer.Stop()

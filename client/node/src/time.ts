@@ -29,8 +29,7 @@ export class Deadline {
   readonly reason: string;
   readonly #onPassed: () => void;
   #at: Instant;
-  /** Unset once stopped. */
-  #timer: NodeJS.Timeout | undefined;
+  #timer: NodeJS.Timeout;
 
   constructor(at: Instant, reason: string, onPassed: () => void) {
     this.reason = reason;
@@ -52,21 +51,13 @@ export class Deadline {
     return Math.max(0, Math.min(this.#at.monotonicMs - performance.now(), this.#at.wallMs - Date.now()));
   }
 
-  /** Applies a reply's validity. That replaces a deadline in doubt, which a suspend may have postponed. */
   extend(at: Instant): void {
     if (this.hasPassed) return;
-    if (this.isInDoubt && this.#timer) {
-      this.stop();
-      this.#at = at;
-      this.#timer = this.#arm();
-    } else {
-      this.#at = { monotonicMs: Math.max(this.#at.monotonicMs, at.monotonicMs), wallMs: at.wallMs };
-    }
+    this.#at = { monotonicMs: Math.max(this.#at.monotonicMs, at.monotonicMs), wallMs: at.wallMs };
   }
 
   stop(): void {
     clearTimeout(this.#timer);
-    this.#timer = undefined;
   }
 
   #arm(): NodeJS.Timeout {

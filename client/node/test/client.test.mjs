@@ -502,10 +502,8 @@ test("a hold that is confirmed after a suspend ends before the next grant", asyn
   assert.throws(() => lock.fence, UnavailableError);
   await until(() => lock.isHeld);
   await next;
-  // Timers that are already due run first.
-  await sleep(1);
-  assert.ok(lock.signal.aborted);
   assert.equal(lock.isHeld, false);
+  await until(() => !lock.isHeld && lock.signal.aborted);
   assert.match(lock.signal.reason.message, /maxHoldMs/);
 });
 

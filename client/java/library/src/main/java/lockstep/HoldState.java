@@ -214,11 +214,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     final void extend(Validity renewal) {
         mutex.run(() -> {
             if (isLive()) {
-                boolean wasInDoubt = validity.isInDoubt();
                 validity = validity.extendedBy(renewal);
-                if (wasInDoubt) {
-                    restartTimer();
-                }
             }
         });
     }
@@ -231,7 +227,8 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         mutex.run(() -> {
             if (isLive()) {
                 maxHold = confirmed;
-                restartTimer();
+                timer.cancel(false);
+                onTimer();
             }
         });
     }
@@ -324,11 +321,6 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         } finally {
             isConfirming.set(false);
         }
-    }
-
-    private void restartTimer() {
-        timer.cancel(false);
-        onTimer();
     }
 
     private void onTimer() {

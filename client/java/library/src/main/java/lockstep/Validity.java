@@ -20,12 +20,9 @@ record Validity(Deadline deadline, long wallDeadlineMs) {
         return new Validity(deadline.plus(Duration.ofMillis(ms)), wallDeadlineMs + ms);
     }
 
-    /**
-     * The wall clock can step either way, so its latest reading counts, and not its highest. The renewal replaces a
-     * validity in doubt, whose monotonic deadline a suspend may have postponed.
-     */
+    /** The wall clock can step either way, so its latest reading counts, and not its highest. */
     Validity extendedBy(Validity renewal) {
-        return isInDoubt() ? renewal : new Validity(deadline.max(renewal.deadline), renewal.wallDeadlineMs);
+        return new Validity(deadline.max(renewal.deadline), renewal.wallDeadlineMs);
     }
 
     /** The end by the clock that reaches it first. */
