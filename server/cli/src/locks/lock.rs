@@ -80,7 +80,7 @@ pub struct LockArgs {
     names: Vec<String>,
     #[command(flatten)]
     options: AcquireArgs,
-    /// Session TTL: how long the lock stays held after a crash or partition (1s to 60s).
+    /// Session TTL: about how long the lock stays held after a crash or partition (1s to 60s).
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, value_name = "DURATION")]
     ttl: Duration,
     #[command(flatten)]
