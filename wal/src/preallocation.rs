@@ -101,6 +101,11 @@ impl Log {
         self.update_snapshot_interval(free_bytes);
     }
 
+    /// The size of one segment, in bytes.
+    pub fn segment_bytes(&self) -> u64 {
+        self.superblock.segment_bytes
+    }
+
     /// Number of preallocated segments that are ready for use.
     pub fn spare_segments(&self) -> usize {
         self.preallocator.spares

@@ -244,6 +244,7 @@ impl Cell {
                 text.clone_into(&mut self.health.backup_warning);
                 self.health.is_rolled_back = is_rolled_back;
             }
+            Input::DiskFull(is_full) => self.health.is_disk_full = is_full,
             Input::DirectoryLost => self.health.is_directory_lost = true,
             Input::DuplicateNode { node } => self.health.duplicate_node = node,
             Input::WallClock { ms } => self.wall_clock = Some(WallClock { read_at: now, unix_ms: ms }),

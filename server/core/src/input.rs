@@ -158,6 +158,9 @@ pub enum Input<'a> {
     },
     /// The node's certificate has expired or was renewed. While it is expired, the node avoids leading.
     CertificateExpired(bool),
+    /// Whether the disk has less than one WAL segment free, for status replies. [`Input::DiskSpace`] follows
+    /// only when the WAL needs a segment, which can take days.
+    DiskFull(bool),
     /// The node's deny-list changed.
     DenyList(&'a [KeyPrefix]),
     /// The node's certificate problems changed. Empty if there are none. Used for status reports.

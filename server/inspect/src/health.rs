@@ -353,7 +353,9 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     let leaders = cells.iter().filter_map(|(_, members)| status::leader(members));
     let newest_policy = leaders.clone().map(|leader| leader.policy).max().unwrap_or_default();
     // Use the same value for all cells so that their findings merge.
-    let grace_left_ms = leaders.map(|leader| leader.grace_left_ms).max().unwrap_or(0);
+    let grace_left_ms = leaders.clone().map(|leader| leader.grace_left_ms).max().unwrap_or(0);
+    let listed = leaders.flat_map(|leader| &leader.members);
+    let learners: BTreeSet<String> = listed.filter(|it| !it.is_voter).map(|it| it.address.clone()).collect();
     let nodes = Node::all(cells);
     let mut findings = Vec::from_iter(check_epochs(cells));
     let conflicts = check_conflicts(cells);
@@ -364,7 +366,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     }
     let has_all_leaders = cells.iter().all(|(_, members)| status::leader(members).is_some());
     for (cell, members) in cells {
-        let mut cell_findings = CellFindings::default();
+        let mut cell_findings = CellFindings { findings: Vec::new(), learners: learners.clone() };
         match status::leader(members) {
             Some(leader) => cell_findings.check_with_leader(leader, members, grace_left_ms),
             None => cell_findings.check_leaderless(members),
@@ -381,7 +383,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
             let text = format!("{own}, but other cells have {newest_policy}; rerun `lockstep policy apply`");
             cell_findings.degraded("policy differs", None, text);
         }
-        for mut finding in cell_findings.0 {
+        for mut finding in cell_findings.findings {
             let is_same = |other: &&mut Finding| other.kind == finding.kind && other.text == finding.text;
             match findings.iter_mut().find(is_same) {
                 Some(other) if other.cells.contains(cell) => {}
@@ -398,12 +400,15 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     Health { cells: cells.len(), is_drill: false, findings, nodes }
 }
 
-#[derive(Default)]
-struct CellFindings(Vec<Finding>);
+struct CellFindings {
+    findings: Vec<Finding>,
+    /// The client addresses of the nodes that are learners in any cell.
+    learners: BTreeSet<String>,
+}
 
 impl CellFindings {
     fn unavailable(&mut self, kind: &'static str, text: impl Into<String>) {
-        self.0.push(Finding {
+        self.findings.push(Finding {
             state: HealthState::Unavailable,
             kind,
             node: None,
@@ -413,7 +418,7 @@ impl CellFindings {
     }
 
     fn degraded(&mut self, kind: &'static str, node: Option<NodeId>, text: String) {
-        self.0.push(Finding { state: HealthState::Degraded, kind, node, cells: Vec::new(), text });
+        self.findings.push(Finding { state: HealthState::Degraded, kind, node, cells: Vec::new(), text });
     }
 
     /// Reports why the cell has no leader and which members are unreachable.
@@ -607,7 +612,7 @@ impl CellFindings {
             );
             self.degraded("member partitioned", subject, text);
         }
-        if reply.is_low_on_space && !reply.is_directory_lost {
+        if (reply.is_low_on_space || reply.is_disk_full) && !reply.is_directory_lost {
             self.degraded("disk full", subject, format!("node {node} is out of disk space; free up space"));
         }
         if member.is_catching_up {
@@ -628,8 +633,10 @@ impl CellFindings {
         let MemberInfo { node, address, is_reachable, .. } = member;
         let text = match members.get(address) {
             Some(reply) if is_empty_node(reply) => {
+                // The commands affect all cells of the node, so each cell must give the same advice.
+                let member = MemberInfo { is_voter: !self.learners.contains(address), ..member.clone() };
                 let text =
-                    format!("node {node} has an empty data directory; {}", advise_empty_member(member, ""));
+                    format!("node {node} has an empty data directory; {}", advise_empty_member(&member, ""));
                 return self.degraded("member state lost", Some(*node), text);
             }
             _ if !is_reachable => {

@@ -72,6 +72,10 @@ pub(crate) struct ShardLog {
     free_bytes: Option<u64>,
     /// The value last reported to the cells.
     allocation_error: Option<AllocationError>,
+    /// Whether the last measurement was less than one segment.
+    is_disk_full: bool,
+    /// The value last reported to the cells.
+    was_disk_full: bool,
     /// Reads in flight. Those that exceed the WAL's limit wait in `queued_reads`.
     reads: BTreeMap<ReadId, ReadRequest>,
     queued_reads: VecDeque<ReadRequest>,
@@ -94,6 +98,8 @@ impl ShardLog {
             space_check_due: now + SPACE_CHECK_INTERVAL,
             free_bytes: None,
             allocation_error: None,
+            is_disk_full: false,
+            was_disk_full: false,
             reads: BTreeMap::new(),
             queued_reads: VecDeque::new(),
         }
@@ -166,6 +172,12 @@ impl ShardLog {
     pub(crate) fn poll_allocation_change(&mut self) -> bool {
         let error = self.log.allocation_error();
         mem::replace(&mut self.allocation_error, error) != error
+    }
+
+    /// Returns whether the disk is full, once after that has changed.
+    pub(crate) fn poll_fullness_change(&mut self) -> Option<bool> {
+        let was_full = mem::replace(&mut self.was_disk_full, self.is_disk_full);
+        (was_full != self.is_disk_full).then_some(self.is_disk_full)
     }
 
     /// Starts a read, or queues it if the WAL is busy.
@@ -307,6 +319,7 @@ impl ShardLog {
             self.space_check_due = now + SPACE_CHECK_INTERVAL;
             if let Some(free) = host.free_bytes() {
                 self.free_bytes = Some(free);
+                self.is_disk_full = free < self.log.segment_bytes();
                 self.log.update_free_space(free);
             }
         }

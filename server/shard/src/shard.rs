@@ -353,6 +353,9 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             let is_low = error.is_some();
             self.step_all(|_| Input::DiskSpace { is_low }, host)?;
         }
+        if let Some(is_full) = self.log.poll_fullness_change() {
+            self.step_all(|_| Input::DiskFull(is_full), host)?;
+        }
         host.on_durable(self.log.log().durable());
         while let Some((cell, append)) = self.log.poll_durable() {
             self.step(cell, Input::Durable(append), host)?;

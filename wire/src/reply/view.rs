@@ -199,6 +199,8 @@ structs! {
         pub digest: u64,
         /// Whether the node cannot create a WAL segment, because its disk is full or its directory is gone.
         pub is_low_on_space: bool,
+        /// Whether the node's disk has less than one WAL segment free. The WAL may still have spare segments.
+        pub is_disk_full: bool,
         /// Whether grants are suspended after a restore, in any namespace of the cell.
         pub in_grace_period: bool,
         /// Approximate time remaining in the default grace period, or 0 outside it.

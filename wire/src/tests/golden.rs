@@ -282,6 +282,7 @@ const STATUS_VIEW: StatusView<'static> = StatusView {
     locks: 1,
     digest: 0x0102_0304_0506_0708,
     is_low_on_space: false,
+    is_disk_full: true,
     in_grace_period: true,
     grace_left_ms: 59_000,
     grace_exceptions: Rows::Slice(&[GraceRow { namespace: "shop", left_ms: 70_000 }]),

@@ -108,8 +108,8 @@ fn error_names_the_invalid_field() {
         ("peer.append-reply.durable", 8, 2, "outcome"),
         ("peer.heartbeats", 4, 3, "heartbeat_kind"),
         ("peer.heartbeats", 37, 2, "is_low_on_space"),
-        ("status-reply", 150, 2, "is_low_on_space"),
-        ("status-reply", 151, 2, "in_grace_period"),
+        ("status-reply", 152, 2, "is_low_on_space"),
+        ("status-reply", 154, 2, "in_grace_period"),
         ("save-snapshot-reply.chunk", 21, 2, "is_last"),
         ("save-snapshot-reply.chunk", 21, 0, "bytes"),
     ] {

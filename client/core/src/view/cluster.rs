@@ -79,6 +79,8 @@ pub struct StatusInfo {
     pub digest: u64,
     /// Whether the node cannot create a WAL segment, because its disk is full or its directory is gone.
     pub is_low_on_space: bool,
+    /// Whether the node's disk has less than one WAL segment free. The WAL may still have spare segments.
+    pub is_disk_full: bool,
     /// A namespace of the cell is in its post-restore grace period, and gets no grants.
     pub in_grace_period: bool,
     /// The rest of the default grace period, or 0 outside it. Accurate to about 1 s.
@@ -251,6 +253,7 @@ impl From<reply::StatusView<'_>> for StatusInfo {
             fullness: view.fullness,
             digest: view.digest,
             is_low_on_space: view.is_low_on_space,
+            is_disk_full: view.is_disk_full,
             in_grace_period: view.in_grace_period,
             grace_left_ms: view.grace_left_ms,
             grace_exceptions: view

@@ -278,7 +278,7 @@ async fn prepare(cluster: &Cluster, change: &Change, only: Option<CellSet>) -> R
     let (request, affected) = match change {
         Change::Add { node, group, address_check } => {
             let target = Target::query(cluster, node, Instant::now() + cluster.timeout).await?;
-            address_check.run(cluster, &target).await?;
+            address_check.run(cluster, &survey, &target).await?;
             return prepare_addition(cluster, survey, target, group.as_ref(), only).await;
         }
         Change::Promote { node, wait } => {

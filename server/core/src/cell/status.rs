@@ -25,6 +25,8 @@ pub(crate) struct NodeHealth {
     pub(crate) is_rolled_back: bool,
     /// One backup interval after this replica began to follow its leader.
     pub(crate) backup_due: Option<Time>,
+    /// See [`crate::Input::DiskFull`].
+    pub(crate) is_disk_full: bool,
     /// See [`crate::Input::DirectoryLost`].
     pub(crate) is_directory_lost: bool,
     /// See [`crate::Input::DuplicateNode`].
@@ -143,6 +145,7 @@ impl Cell {
             fullness: self.fullness(),
             digest: self.table.digest(),
             is_low_on_space: self.raft.is_low_on_space(),
+            is_disk_full: self.health.is_disk_full,
             in_grace_period: self.in_grace_period(),
             grace_left_ms: self.table.period_left_ms(self.table.grace.periods.default_ms()),
             grace_exceptions: Rows::Slice(&grace_exceptions),

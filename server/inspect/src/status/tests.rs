@@ -17,6 +17,7 @@ pub(crate) fn status(node: u16, role: ReplicaRole) -> StatusInfo {
         is_rolled_back: false,
         has_backup_schedule: false,
         is_backup_due: false,
+        is_disk_full: false,
         lineage: lockstep_wire::Lineage::default(),
         term: Term(4),
         leader: NodeId(1),

@@ -55,6 +55,18 @@ fn new_node_must_answer_at_its_advertised_address() {
 }
 
 #[test]
+fn new_node_cannot_advertise_loopback_to_a_cluster_with_other_addresses() {
+    let mut fleet = Fleet::start(2, 1);
+    fleet.start_nodes(&[3]);
+    let cli = fleet.cli(1);
+    cli.ok(&format!("members add {}", fleet.client(3)));
+    cli.ok(&format!("members move 3 --client db-3.invalid:7400 --peer {}", free_port()));
+    fleet.start_nodes(&[4]);
+    let line = format!("members replace 2 {}", fleet.client(4));
+    assert_refused(&cli, &line, "which other hosts cannot reach");
+}
+
+#[test]
 fn address_check_can_be_skipped_and_does_not_prevent_an_abort() {
     let fleet = Fleet::start(1, 1);
     let _node = start_advertising(&fleet, 2, free_port());
@@ -167,8 +179,9 @@ fn wipe_replacement_after(steps: &[&str]) {
     let health = cli.eventually("health", 1, "node 4 has an empty data directory").stdout;
     assert!(health.contains("`lockstep members remove 4`, and then rerun"), "{health}");
     assert!(!health.contains("change unfinished"), "{health}");
+    assert!(!health.contains("members replace 4"), "{health}");
+    assert_refused(&cli, &format!("members replace 4 {}", fleet.client(4)), "`lockstep members remove 4`");
     if steps.is_empty() {
-        assert!(!health.contains("members replace 4"), "{health}");
         assert!(
             !await_stderr(fleet.process(4), "members remove 4 --endpoints").contains("members replace 4")
         );

@@ -196,11 +196,20 @@ fn removed_node_with_an_old_deny_list_serves_no_denied_certificate() {
     fleet.init(1);
     fleet.move_cells(1, "0", &[2]);
     await_retired(fleet.process(1), 1);
+    let view = |fleet: &Fleet| {
+        crate::wait_until("the dashboard reaches the cell", WAIT_TIMEOUT, || {
+            let response = crate::setup::get(&offline, fleet.http(1), "/api/lock?name=/ls/shop/job");
+            (!response.starts_with("HTTP/1.1 503")).then_some(response)
+        })
+    };
+    let response = view(&fleet);
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+
     offline.write(&format!("denied-{}", fleet.name(2)), &offline.ok("cert show --fingerprint certs/ops.crt"));
     fleet.cli(2).with_flags(&flags("ops")).eventually("whoami", 77, "deny-list");
-    let response = crate::wait_until("the dashboard reaches the cell", WAIT_TIMEOUT, || {
-        let response = crate::setup::get(&offline, fleet.http(1), "/api/lock?name=/ls/shop/job");
-        (!response.starts_with("HTTP/1.1 503")).then_some(response)
-    });
+    let response = view(&fleet);
+    assert!(response.starts_with("HTTP/1.1 403") && response.contains("deny-list"), "signed in: {response}");
+    fleet.start_nodes(&[1]);
+    let response = view(&fleet);
     assert!(response.starts_with("HTTP/1.1 401") && response.contains("deny-list"), "{response}");
 }

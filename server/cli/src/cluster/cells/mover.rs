@@ -112,10 +112,10 @@ impl Move {
         for endpoint in &options.to {
             targets.push(Target::query(cluster, endpoint, deadline).await?);
         }
-        for target in &targets {
-            options.address_check.run(cluster, target).await?;
-        }
         let mut survey = Survey::take(cluster).await;
+        for target in &targets {
+            options.address_check.run(cluster, &survey, target).await?;
+        }
         let cells = settle(cluster, &mut survey, options.cells).await?;
         for target in &targets {
             target.check_lineage(cluster, &survey).await?;

@@ -99,9 +99,9 @@ struct Replacement {
 /// Selects the cells, checks all steps, and formats the new node if it is empty.
 async fn prepare(cluster: &Cluster, options: &ReplaceArgs) -> Result<Replacement, Failure> {
     let mut targets = [Target::query(cluster, &options.new, Instant::now() + cluster.timeout).await?];
-    options.address_check.run(cluster, &targets[0]).await?;
     let hosted = targets[0].hosted();
     let mut survey = Survey::take(cluster).await;
+    options.address_check.run(cluster, &survey, &targets[0]).await?;
     targets[0].check_lineage(cluster, &survey).await?;
     let old = options.old.find(&survey, hosted.unwrap_or(CellSet::ALL))?;
     // An earlier run may have removed the old node from some or all of its cells.
@@ -146,6 +146,14 @@ fn validate(survey: &Survey, cells: &[CellView], old: NodeId, targets: &[Target;
     }
     if cells.iter().all(|view| view.members.node_max < old) {
         return Err(format!("node {old} was never a member; see `lockstep members`"));
+    }
+    if let Some(view) = cells.iter().find(|view| view.member(old).is_some_and(|member| !member.is_voter)) {
+        return Err(format!(
+            "node {old} is a learner in cell {}, so a replacement would add a voter. If it is a target of \
+             `cells move`, rerun that move. Otherwise, run `lockstep members remove {old}`, and then rerun \
+             the command that added it",
+            view.cell
+        ));
     }
     if !cells.iter().all(|view| to_membership(&view.members).may_replace(old, new)) {
         return Err(format!(

@@ -1,6 +1,7 @@
 //! A node that is about to be added to cells. It waits with an empty data directory and is formatted here,
 //! unless an interrupted command has already done that.
 
+use std::net::SocketAddr;
 use std::time::Instant;
 
 use clap::Args;
@@ -53,9 +54,13 @@ pub(crate) struct AddressCheck {
 
 impl AddressCheck {
     /// Checks that `target` itself answers at the address to which the cluster will send its clients.
-    pub(crate) async fn run(self, cluster: &Cluster, target: &Target) -> Result<(), String> {
+    pub(crate) async fn run(self, cluster: &Cluster, survey: &Survey, target: &Target) -> Result<(), String> {
         let Target { endpoint, client_address, .. } = target;
-        if self.skip_address_check || endpoint == client_address {
+        if self.skip_address_check {
+            return Ok(());
+        }
+        target.check_loopback(survey)?;
+        if endpoint == client_address {
             return Ok(());
         }
         let mut alternative = "";
@@ -147,6 +152,21 @@ impl Target {
             State::Empty { .. } => None,
             State::Formatted(info) => Some(info.hosted),
         }
+    }
+
+    /// Rejects a loopback address in a cluster that has other addresses. It answers only on the node's own host.
+    fn check_loopback(&self, survey: &Survey) -> Result<(), String> {
+        let Target { endpoint, client_address, .. } = self;
+        let mut members = survey.views().flat_map(|view| &view.members.members);
+        let is_local = members.all(|member| is_loopback(&member.client_address));
+        if is_local || !is_loopback(client_address) {
+            return Ok(());
+        }
+        Err(format!(
+            "{endpoint} advertises the client address {client_address}, which other hosts cannot reach. \
+             Correct the node's client address, and restart it. If all clients run on its host, \
+             pass --skip-address-check"
+        ))
     }
 
     fn is_same_node(&self, other: &Target) -> bool {
@@ -253,6 +273,12 @@ impl Target {
         }
         Ok(())
     }
+}
+
+/// Whether `HOST:PORT` means the caller's own host, wherever it is resolved.
+fn is_loopback(address: &str) -> bool {
+    let is_own = |it: SocketAddr| it.ip().to_canonical().is_loopback() || it.ip().is_unspecified();
+    address.starts_with("localhost:") || address.parse().is_ok_and(is_own)
 }
 
 /// Returns a cell that a formatted node hosts, or why the node cannot join the cluster.

@@ -39,7 +39,7 @@ impl<'a> Voter<'a> {
             _ if !self.entry.is_reachable => "is unreachable",
             None => &format!("is not responding at {address}"),
             Some(status) if status.is_directory_lost => "has lost its data directory",
-            Some(status) if status.is_low_on_space => "is out of disk space",
+            Some(status) if status.is_low_on_space || status.is_disk_full => "is out of disk space",
             Some(status) if status.is_disk_stalled || self.entry.is_stalled => "is stalled",
             Some(_) if self.entry.is_catching_up => "is catching up",
             Some(_) => return None,

@@ -168,7 +168,7 @@ pub(crate) struct Subject {
     pub(crate) id: PrincipalId,
     pub(crate) authority: Authority,
     pub(crate) via: Via,
-    /// The key of a relayed caller's certificate.
+    /// The key of a relayed or denied caller's certificate.
     pub(crate) key: KeyPrefix,
 }
 
@@ -418,6 +418,11 @@ impl<'a> Authorizer<'a> {
                 owner
             }
         };
+        // The host closes a denied client's connection, but not that of a node which acts for it.
+        let key = caller.map_or(KeyPrefix::NONE, |it| it.key);
+        if self.access.is_denied(key) {
+            return (Subject { key, ..Subject::new(id, Authority::None, Via::Client) }, name);
+        }
         (self.subject(id, name, Via::Client), name)
     }
 
