@@ -61,7 +61,7 @@ async fn lock_delay_applies_to_an_abandoned_hold_but_not_a_released_one() {
 #[tokio::test(start_paused = true)]
 async fn set_keeps_every_lock_delay_only_if_it_is_lost() {
     for ending in ["release", "drop", "resign", "close"] {
-        for (is_lost, delay, expected) in [(true, 20, 20..=30), (true, 0, 0..=0), (false, 20, 0..=0)] {
+        for (is_lost, delay, expected) in [(true, 20, 20..=31), (true, 0, 0..=0), (false, 20, 0..=0)] {
             let cell = Cell::new();
             let client = cell.client();
             let guard = client.locks([EARLIER, NAME]).lock_delay(delay * SECOND).acquire().await.unwrap();

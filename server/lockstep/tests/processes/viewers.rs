@@ -208,7 +208,7 @@ fn removed_node_with_an_old_deny_list_serves_no_denied_certificate() {
     offline.write(&format!("denied-{}", fleet.name(2)), &offline.ok("cert show --fingerprint certs/ops.crt"));
     fleet.cli(2).with_flags(&flags("ops")).eventually("whoami", 77, "deny-list");
     let response = view(&fleet);
-    assert!(response.starts_with("HTTP/1.1 403") && response.contains("deny-list"), "signed in: {response}");
+    assert!(response.starts_with("HTTP/1.1 401") && response.contains("deny-list"), "signed in: {response}");
     fleet.start_nodes(&[1]);
     let response = view(&fleet);
     assert!(response.starts_with("HTTP/1.1 401") && response.contains("deny-list"), "{response}");

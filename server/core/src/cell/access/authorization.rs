@@ -157,8 +157,9 @@ impl<'a> Authorizer<'a> {
     /// Explains which permission or credential a call lacks.
     pub(crate) fn denial(&self, call: Call, need: Need<'_>) -> Denial {
         let name = self.name_of(call);
-        if call.subject.authority == Authority::None && call.subject.is_relayed() {
-            let detail = if self.access.is_denied(call.subject.key) {
+        let is_denied = self.access.is_denied(call.subject.key);
+        if call.subject.authority == Authority::None && (call.subject.is_relayed() || is_denied) {
+            let detail = if is_denied {
                 ON_DENY_LIST
             } else {
                 "the token or certificate is missing or not in the policy, \
