@@ -98,7 +98,7 @@ fn member_columns(status: &StatusInfo, members: &StatusReplies) -> [String; 6] {
 fn fault(status: &StatusInfo, members: &StatusReplies) -> Option<&'static str> {
     if status.is_directory_lost {
         Some("data directory lost")
-    } else if status.is_low_on_space {
+    } else if status.is_low_on_space || status.is_disk_full {
         Some("disk full")
     } else if status.is_disk_stalled {
         Some("disk stalled")

@@ -147,11 +147,14 @@ fn validate(survey: &Survey, cells: &[CellView], old: NodeId, targets: &[Target;
     if cells.iter().all(|view| view.members.node_max < old) {
         return Err(format!("node {old} was never a member; see `lockstep members`"));
     }
-    if let Some(view) = cells.iter().find(|view| view.member(old).is_some_and(|member| !member.is_voter)) {
+    let is_joining = |view: &&CellView| {
+        view.member(old).is_some_and(|member| !member.is_voter || view.member(member.replaces).is_some())
+    };
+    if let Some(view) = cells.iter().find(is_joining) {
         return Err(format!(
-            "node {old} is a learner in cell {}, so a replacement would add a voter. If it is a target of \
-             `cells move`, rerun that move. Otherwise, run `lockstep members remove {old}`, and then rerun \
-             the command that added it",
+            "node {old} has not finished joining cell {}, so a replacement would add a voter. If it is a \
+             target of `cells move`, rerun that move. Otherwise, run `lockstep members remove {old}`, and \
+             then rerun the command that added it",
             view.cell
         ));
     }
@@ -180,6 +183,17 @@ mod tests {
 
     fn validation_error(cells: &[CellView], old: NodeId, new: &[Target; 1]) -> Option<String> {
         validate(&survey(cells.to_vec()), cells, old, new).err()
+    }
+
+    #[test]
+    fn voter_is_not_replaced_while_the_node_that_it_replaces_remains() {
+        let four = NodeId(4);
+        let mut cells = [view(0, 4, &[1, 2, 3, 4])];
+        cells[0].members.members[3].replaces = THREE;
+        let error = validation_error(&cells, four, &add(5, 5)).unwrap_or_default();
+        assert!(error.contains("`lockstep members remove 4`"), "{error}");
+        cells[0].members.members.remove(2);
+        assert_eq!(validation_error(&cells, four, &add(5, 5)), None);
     }
 
     fn rejection(members: MembersInfo, old: u16, new: &[Target; 1]) -> Option<String> {

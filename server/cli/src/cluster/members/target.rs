@@ -278,7 +278,7 @@ impl Target {
 /// Whether `HOST:PORT` means the caller's own host, wherever it is resolved.
 fn is_loopback(address: &str) -> bool {
     let is_own = |it: SocketAddr| it.ip().to_canonical().is_loopback() || it.ip().is_unspecified();
-    address.starts_with("localhost:") || address.parse().is_ok_and(is_own)
+    address.to_ascii_lowercase().starts_with("localhost:") || address.parse().is_ok_and(is_own)
 }
 
 /// Returns a cell that a formatted node hosts, or why the node cannot join the cluster.
