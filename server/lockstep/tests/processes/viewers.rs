@@ -210,6 +210,7 @@ fn removed_node_with_an_old_deny_list_serves_no_denied_certificate() {
     let response = view(&fleet);
     assert!(response.starts_with("HTTP/1.1 401") && response.contains("deny-list"), "signed in: {response}");
     fleet.start_nodes(&[1]);
+    await_stderr(fleet.process(1), "serving");
     let response = view(&fleet);
     assert!(response.starts_with("HTTP/1.1 401") && response.contains("deny-list"), "{response}");
 }
