@@ -207,7 +207,10 @@ fn removed_node_with_an_old_deny_list_serves_no_denied_certificate() {
 
     offline.write(&format!("denied-{}", fleet.name(2)), &offline.ok("cert show --fingerprint certs/ops.crt"));
     fleet.cli(2).with_flags(&flags("ops")).eventually("whoami", 77, "deny-list");
-    let response = view(&fleet);
+    // New connections are refused first. The wait is far shorter than the life of a viewer's connection.
+    let response = crate::wait_until("the cell has the new list", WAIT_TIMEOUT, || {
+        Some(view(&fleet)).filter(|response| !response.starts_with("HTTP/1.1 200"))
+    });
     assert!(response.starts_with("HTTP/1.1 401") && response.contains("deny-list"), "signed in: {response}");
     fleet.start_nodes(&[1]);
     await_stderr(fleet.process(1), "serving");
