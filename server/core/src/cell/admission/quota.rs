@@ -17,7 +17,7 @@ use lockstep_wire::{LogIndex, RequestId, SessionId, mutant};
 use crate::cell::access::state::Authorizer;
 use crate::cell::calls::Call;
 use crate::quota::Quota;
-use crate::table::{Table, Tally, key_of};
+use crate::table::{OwnedClaim, Table, Tally, key_of};
 use crate::time::{Span, Time};
 
 /// Unused rate accumulates for this long.
@@ -79,6 +79,8 @@ pub(crate) struct Meters {
 struct Exemptions {
     /// The serial of the claim that used its free release.
     released: Vec<u64>,
+    /// The same for the free retry of its acquire.
+    retried: Vec<u64>,
     renewed: Vec<Renewal>,
 }
 
@@ -95,8 +97,14 @@ struct Exemption {
     is_wait: bool,
     slot: usize,
     serial: u64,
-    /// `None` for a release.
-    renewed_at: Option<Time>,
+    kind: ExemptionKind,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ExemptionKind {
+    Release,
+    Retry,
+    Renewal(Time),
 }
 
 /// The resources that an entry uses.
@@ -111,7 +119,8 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    fn exempt(exemption: Exemption) -> Usage {
+    fn exempt(claim: &OwnedClaim<'_>, kind: ExemptionKind) -> Usage {
+        let exemption = Exemption { is_wait: claim.is_wait, slot: claim.slot, serial: claim.serial, kind };
         Usage { exemption: Some(exemption), ..Usage::default() }
     }
 
@@ -130,11 +139,12 @@ impl Meters {
         if let Some(bucket) = usage.name_bucket {
             set(&mut self.last_acquires, bucket, index);
         }
-        if let Some(Exemption { is_wait, slot, serial, renewed_at }) = usage.exemption {
+        if let Some(Exemption { is_wait, slot, serial, kind }) = usage.exemption {
             let used = if is_wait { &mut self.waits } else { &mut self.holds };
-            match renewed_at {
-                Some(at) => set(&mut used.renewed, slot, Renewal { serial, at }),
-                None => set(&mut used.released, slot, serial),
+            match kind {
+                ExemptionKind::Release => set(&mut used.released, slot, serial),
+                ExemptionKind::Retry => set(&mut used.retried, slot, serial),
+                ExemptionKind::Renewal(at) => set(&mut used.renewed, slot, Renewal { serial, at }),
             }
         }
     }
@@ -151,9 +161,18 @@ impl Meters {
     }
 
     /// Exempts a claim's release unless it has had one.
-    fn exempt_release(&self, is_wait: bool, slot: usize, serial: u64) -> Option<Usage> {
-        let is_first = self.exemptions(is_wait).released.get(slot) != Some(&serial);
-        is_first.then(|| Usage::exempt(Exemption { is_wait, slot, serial, renewed_at: None }))
+    fn exempt_release(&self, claim: &OwnedClaim<'_>) -> Option<Usage> {
+        let is_first = self.exemptions(claim.is_wait).released.get(claim.slot) != Some(&claim.serial);
+        is_first.then(|| Usage::exempt(claim, ExemptionKind::Release))
+    }
+
+    /// Exempts a retry of a claim's acquire unless it has had one.
+    ///
+    /// A waiter that a proxy's batch has queued learns of its grant only by a retry. If that were refused,
+    /// the lock would be held for nobody.
+    fn exempt_retry(&self, claim: &OwnedClaim<'_>) -> Option<Usage> {
+        let is_first = self.exemptions(claim.is_wait).retried.get(claim.slot) != Some(&claim.serial);
+        is_first.then(|| Usage::exempt(claim, ExemptionKind::Retry))
     }
 }
 
@@ -203,7 +222,13 @@ impl QuotaCheck<'_> {
                 None
             }
             // A retry adds nothing, and its sender may have lost the permission.
-            Command::Acquire(_) if self.table.replay(command).is_some() => None,
+            Command::Acquire(acquire) if self.table.replay(command).is_some() => {
+                let claim = self.table.owned_claim(acquire.mutation.session, acquire.mutation.request_id);
+                if let Some(exemption) = claim.and_then(|claim| meters.exempt_retry(&claim)) {
+                    return Ok(exemption);
+                }
+                None
+            }
             Command::Acquire(acquire) => {
                 usage = self.claim_usage(policy, acquire.name, acquire.wait_ms > 0)?;
                 Some(acquire.name)
@@ -272,26 +297,24 @@ impl QuotaCheck<'_> {
     /// Exempts the first release or cancel of a hold or wait from the rate limits.
     fn first_release(&self, session: SessionId, acquire_id: RequestId) -> Option<Usage> {
         let claim = self.table.owned_claim(session, acquire_id)?;
-        self.meters.exempt_release(claim.is_wait, claim.slot, claim.serial)
+        self.meters.exempt_release(&claim)
     }
 
     /// Exempts a lease's first release from the rate limits, and one renewal or refresh per quarter TTL.
     fn exemption(&self, call: Call, lease: &Lease<'_, KeyHash>, now: Time) -> Option<Usage> {
         let claim = self.table.owned_lease(call.subject.id, lease.key)?;
-        let is_wait = claim.is_wait;
-        let slot = claim.slot;
-        let serial = claim.serial;
         let ttl_ms = match lease.action {
-            LeaseAction::Release => return self.meters.exempt_release(is_wait, slot, serial),
+            LeaseAction::Release => return self.meters.exempt_release(&claim),
             LeaseAction::Renew { ttl_ms: 0 } | LeaseAction::Acquire(AcquireLease { ttl_ms: 0, .. }) => {
                 return None;
             }
             LeaseAction::Acquire(_) if claim.is_wait => QUEUED_LEASE_MS,
             LeaseAction::Acquire(AcquireLease { ttl_ms, .. }) | LeaseAction::Renew { ttl_ms } => ttl_ms,
         };
-        let last = self.meters.exemptions(is_wait).renewed.get(slot).filter(|last| last.serial == serial);
+        let renewed = &self.meters.exemptions(claim.is_wait).renewed;
+        let last = renewed.get(claim.slot).filter(|last| last.serial == claim.serial);
         let is_due = last.is_none_or(|last| now.since(last.at).ms() >= u64::from(ttl_ms / 4));
-        is_due.then(|| Usage::exempt(Exemption { is_wait, slot, serial, renewed_at: Some(now) }))
+        is_due.then(|| Usage::exempt(&claim, ExemptionKind::Renewal(now)))
     }
 
     /// Returns the rejection's detail if a TTL or min-hold is longer than its namespace permits.

@@ -95,3 +95,23 @@ fn rate_limit_exempts_only_the_first_release() {
     (3..=4).for_each(|id| harness.send(pay, acquire(session, id, "/ls/pay/a", 0)));
     assert_eq!(harness.statuses(pay), "QUOTA_EXCEEDED TIMED_OUT");
 }
+
+/// A waiter that a proxy's batch has queued repeats its acquire to learn of the grant.
+#[test]
+fn rate_limit_exempts_the_first_retry_of_a_wait_and_of_a_hold() {
+    let (mut harness, shop, session) = limited(Quotas { writes_per_second_max: 3, ..Quotas::NONE });
+    harness.advance(1_000);
+    (1..=3).for_each(|id| harness.send(shop, acquire(session, id, JOB, 60_000)));
+    assert_eq!(harness.statuses(shop), "OK QUEUED QUEUED");
+    (4..104).for_each(|id| harness.send(shop, release(session, id, 999, JOB, 1)));
+    harness.statuses(shop);
+    assert_eq!(harness.status_of(shop, cancel(session, 104, 4)), "QUOTA_EXCEEDED", "no rate is left");
+
+    let retry = |id| acquire(session, id, JOB, 60_000);
+    assert_eq!(harness.status_of(shop, retry(3)), "OUTCOME_UNKNOWN QUEUED", "supersedes the first call");
+    assert_eq!(harness.status_of(shop, retry(3)), "QUOTA_EXCEEDED");
+    assert_eq!(harness.status_of(shop, cancel(session, 104, 1)), "OK OK", "grants the second acquire");
+    assert_eq!(harness.status_of(shop, retry(2)), "OK");
+    assert_eq!(harness.status_of(shop, retry(2)), "QUOTA_EXCEEDED");
+    assert_eq!(harness.status_of(shop, cancel(session, 105, 2)), "OK OK", "the release is still free");
+}
