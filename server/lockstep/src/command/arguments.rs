@@ -38,8 +38,7 @@ pub(crate) fn definition() -> clap::Command {
         .version(env!("CARGO_PKG_VERSION"))
         .args(options)
         .subcommand_required(true)
-        .arg_required_else_help(true)
-        .disable_help_subcommand(true);
+        .arg_required_else_help(true);
     let template = help_template(&root);
     root.help_template(template)
 }

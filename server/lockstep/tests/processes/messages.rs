@@ -126,6 +126,23 @@ fn unlock_points_to_revoke() {
 }
 
 #[test]
+fn help_command_prints_the_same_as_the_option() {
+    for (command, option) in [
+        ("help", "--help"),
+        ("help lock", "lock --help"),
+        ("help health", "health --help"),
+        ("members help", "members --help"),
+        ("members help add", "members add --help"),
+        ("help snapshot save", "snapshot save --help"),
+    ] {
+        let (status, stdout, stderr) = run(command.split(' '));
+        assert!(status.success(), "{command}: {stderr}");
+        assert_eq!(stdout, run(option.split(' ')).1, "{command}");
+    }
+    assert_eq!(run(["help", "nonsense"]).0.code(), Some(2));
+}
+
+#[test]
 fn first_steps_teach_the_fence_and_mention_no_earlier_cluster() {
     let mut fleet = Fleet::configure(1, 1, "");
     fleet.start_nodes(&[1]);
