@@ -33,6 +33,8 @@ pub const PERMANENT: u8 = 78;
 pub const CANNOT_RUN: u8 = 126;
 /// The command was not found.
 pub const NOT_FOUND: u8 = 127;
+/// SIGINT ended the operation.
+pub const INTERRUPTED: u8 = 130;
 
 /// Returns the exit code for a client error.
 pub fn exit_code(error: &Error) -> u8 {

@@ -26,6 +26,8 @@ use self::locks::lock;
 use self::locks::{blocked, check, get, history, lease, list, partitions, revoke, sessions, unblock, watch};
 pub use self::output::{print, print_stderr};
 #[cfg(target_os = "linux")]
+pub use self::process::reexec::exit_with_sigint;
+#[cfg(target_os = "linux")]
 use self::process::{reexec, supervisor};
 use self::security::{cert, policy, token};
 

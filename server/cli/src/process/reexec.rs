@@ -44,7 +44,7 @@ pub struct RaiseArgs {
 
 /// Terminates with the default SIGINT action, so that the calling shell also aborts its loop or script.
 /// Returns only on failure.
-pub(crate) fn exit_with_sigint() {
+pub fn exit_with_sigint() {
     flush_stderr();
     // `exec` resets signal handlers.
     let _ = self_command().args(["raise", &Signal::INT.as_raw().to_string()]).exec();

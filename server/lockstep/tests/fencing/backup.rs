@@ -169,7 +169,7 @@ fn backups_are_complete_or_absent_when_the_store_fails() {
         saving
     };
     let saving = stalled_save(&operator);
-    saving.signal(Signal::INT);
+    saving.signal(Signal::TERM);
     expect_exit(saving, 70, "interrupted");
     faults.is_stalled.store(false, Ordering::SeqCst);
     let uploads = shell.run(1, r#"s3 "$BUCKET_URL?uploads=" -w ''"#).unwrap();

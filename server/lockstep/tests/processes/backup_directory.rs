@@ -1,7 +1,9 @@
 //! Backups in a directory, and the ways in which a restore or `init` could start a second history.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
+use std::time::Instant;
 
 use lockstep_wal::disk::FileName;
 use lockstep_wire::{CellId, LogIndex};
@@ -408,4 +410,27 @@ fn assert_init_refuses_after_moving(cells: &str) {
     await_stderr(fleet.process(1), &peer);
     cli.prints("init --ignore-peers", "initialized");
     cli.at(&[fleet.client(1), fleet.client(2)]).expect("health", 2, "several clusters");
+}
+
+/// A shell goes on to its next step unless the command dies of SIGINT.
+#[test]
+fn interrupted_save_dies_of_sigint() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    std::fs::create_dir(cli.path("backups")).unwrap();
+    let sigint_mask = 1 << (Signal::INT.as_raw() - 1);
+    // The save is short, so the signal can come too late.
+    let status = wait_until("an interrupted save", WAIT_TIMEOUT, || {
+        let mut saving = cli.spawn("snapshot save backups");
+        let process = procfs::process::Process::new(saving.id().cast_signed()).unwrap();
+        let lacks_handler = || process.status().is_ok_and(|status| status.sigcgt & sigint_mask == 0);
+        let start = Instant::now();
+        while lacks_handler() && process.is_alive() && start.elapsed() < WAIT_TIMEOUT {
+            std::thread::yield_now();
+        }
+        saving.signal(Signal::INT);
+        let status = saving.wait(WAIT_TIMEOUT).unwrap();
+        saving.stderr().contains("interrupted; nothing was saved").then_some(status)
+    });
+    assert_eq!(status.signal(), Some(Signal::INT.as_raw()), "{status}");
 }

@@ -108,10 +108,15 @@ pub(super) fn run(args: &SaveArgs) -> u8 {
     if args.scheduled.is_some() {
         yield_to_node();
     }
-    block_on(async {
+    let code = block_on(async {
         let saved = save(args).await.inspect(|saved| report(args, saved));
         Ok(saved.map_or_else(Failure::report, |_| 0))
-    })
+    });
+    if code == exit::INTERRUPTED {
+        #[cfg(target_os = "linux")]
+        lockstep_cli::exit_with_sigint();
+    }
+    code
 }
 
 /// Exits with the parent node, and instead of it if memory runs out. Neither is essential.
@@ -305,8 +310,8 @@ async fn write_backup(
     };
     let saved = tokio::select! {
         saved = saving => saved,
-        Ok(()) = interrupted(), if is_upload => {
-            Err(Failure::new("interrupted; nothing was saved"))
+        Ok(code) = interrupted(), if is_upload => {
+            Err(Failure { message: "interrupted; nothing was saved".to_owned(), code })
         }
     };
     if saved.is_err() {
@@ -315,12 +320,13 @@ async fn write_backup(
     saved
 }
 
-async fn interrupted() -> std::io::Result<()> {
+/// Waits for SIGINT or SIGTERM, and returns the exit code for it.
+async fn interrupted() -> std::io::Result<u8> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
-        _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(exit::INTERRUPTED),
+        _ = terminate.recv() => Ok(exit::FAILED),
     }
 }
 
