@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import http.server
+import itertools
 import os
 import pathlib
 import re
@@ -186,13 +187,55 @@ def test_signal_leaves_the_queue_and_releases_the_lock(deployment, run, name, nu
     read_fence(holder)
     waiter = run(WORK)
     wait_until(lambda: deployment.admin.get(name).waiters)
+    code = -number if number == signal.SIGINT else 128 + number
     started = time.monotonic()
     waiter.send_signal(number)
-    assert finish(waiter, 128 + number) == "" and time.monotonic() - started < 5
+    assert finish(waiter, code) == "" and time.monotonic() - started < 5
     assert deployment.admin.get(name).waiters == []
     holder.send_signal(number)
-    finish(holder, 128 + number)
+    finish(holder, code)
     assert deployment.admin.get(name).holders == []
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_ctrl_c_ends_the_calling_script(deployment, run, name, is_waiting):
+    with deployment.admin.lock(name) if is_waiting else contextlib.nullcontext():
+        caller = run("echo $LOCKSTEP_FENCE; exec sleep 100", setup='"$@"; echo next step; exit')
+        wait_until(lambda: deployment.admin.get(name).waiters if is_waiting else read_fence(caller))
+        os.killpg(caller.pid, signal.SIGINT)
+        assert finish(caller, -signal.SIGINT) == ""
+    state = deployment.admin.get(name)
+    assert state.holders == state.waiters == []
+
+
+def test_exit_code_130_is_no_interrupt(run):
+    finish(run("exit 130"), 130)
+
+
+def test_waiter_backs_off_and_logs_little_during_an_outage(run):
+    calls = []
+
+    class Down(socketserver.BaseRequestHandler):
+        def handle(self):
+            calls.append(time.monotonic())
+
+    with socketserver.TCPServer(("127.0.0.1", 0), Down) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            address = f"127.0.0.1:{server.server_address[1]}"
+            process = run("true", "--wait", "65", PROXY=f"{address},{address}")
+            errors = process.communicate(timeout=90)[1]
+        finally:
+            server.shutdown()
+    # Each proxy is named at once and after a minute.
+    assert process.returncode == 69 and errors.count("acquire-lease failed") == 4, errors
+    pauses = [(earlier - calls[0], later - earlier) for earlier, later in itertools.pairwise(calls)]
+    # Until its place in the queue has expired, the waiter keeps its pace.
+    assert all(pause < 2.5 for at, pause in pauses if at < 28), pauses
+    late = [pause for at, pause in pauses if 32 < at < 60]
+    assert max(late) < 5, pauses
+    # It pauses for long only once it has tried every proxy.
+    assert all((one >= 3) != (other >= 3) for one, other in itertools.pairwise(late)), pauses
 
 
 def test_command_keeps_the_lock_while_it_shuts_down(deployment, run, name):
