@@ -25,6 +25,7 @@ use crate::connection::ClusterArgs;
 use crate::exit;
 use crate::output::{defer_stderr, print_stderr};
 use crate::process::child::{self, Holds, RunError, Task};
+use crate::process::daemons::reap_daemons;
 use crate::process::process_tree::proc_matches_pid_namespace;
 use crate::process::reexec::exit_with_sigint;
 use crate::process::signals::ForwardedSignals;
@@ -127,6 +128,8 @@ pub(crate) async fn elect(args: ElectArgs) -> Result<u8, Error> {
     // Reuse the listener across terms so that no signal is missed between them.
     let mut signals = listen()?;
     signals.is_standby = args.again;
+    // This process outlives each term's supervisor, and so becomes the parent of the daemons that a stop spares.
+    tokio::spawn(reap_daemons());
     // Reuse the client too. It knows the current members, and rejects a different cluster, whose fences would
     // start over.
     let client = OnceCell::new();

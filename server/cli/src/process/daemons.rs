@@ -7,7 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::process_tree::{Process, children, own_pid, own_stat, process, session_of};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::process_tree::{Process, children, own_pid, own_stat, process, reap, session_of};
 
 /// How long a session must be orphaned to count as a daemon's, if the start of the stop is unknown.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -53,6 +55,17 @@ pub(crate) fn daemon_sessions() -> BTreeSet<i32> {
     let mut sessions: BTreeSet<i32> = children().into_iter().filter_map(session_of).collect();
     sessions.retain(|session| *session != own.session && !is_attached(*session, own.session));
     sessions
+}
+
+/// Reaps the daemons that this process has adopted, as each exits. The supervisor and the terminal helper share
+/// this process's session, so they are left to their own waits.
+pub(crate) async fn reap_daemons() {
+    // Starting a command needs the same listener, and reports the error.
+    let Ok(mut sigchld) = signal(SignalKind::child()) else { return };
+    let own_session = session_of(own_pid());
+    while sigchld.recv().await.is_some() {
+        children().into_iter().filter(|child| session_of(*child) != own_session).for_each(reap);
+    }
 }
 
 /// Returns whether the leader of a session descends from a child of this process in `own_session`. An orphan

@@ -200,7 +200,12 @@ pub(crate) fn children() -> Vec<i32> {
 
 /// Reaps the children that have exited, except for `kept`.
 pub(crate) fn reap_children(kept: Pid) {
-    for child in children().into_iter().filter_map(Pid::from_raw).filter(|child| *child != kept) {
+    children().into_iter().filter(|child| *child != kept.as_raw_pid()).for_each(reap);
+}
+
+/// Reaps a child if it has exited.
+pub(crate) fn reap(child: i32) {
+    if let Some(child) = Pid::from_raw(child) {
         let _ = waitid(WaitId::Pid(child), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
     }
 }

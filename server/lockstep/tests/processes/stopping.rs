@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, geteuid, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, geteuid, kill_process, kill_process_group, test_kill_process};
 
 use crate::cli::{Cli, await_stderr, await_stdout, expect_exit, finish};
 use crate::cluster::Cluster;
@@ -163,6 +163,40 @@ fn command_that_exits_by_itself_can_leave_a_daemon() {
         assert!(is_alive(daemon));
         kill_process(pid(daemon), Signal::KILL).expect("end the daemon");
     }
+}
+
+/// A zombie still accepts signals, so `pg_ctl` would take it for a running database.
+#[test]
+fn election_reaps_the_daemons_of_earlier_terms() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let daemon = "setsid -f sh -c 'echo $$ > daemon; exec sleep 60' > /dev/null 2>&1";
+    let script = format!("{daemon}; echo $LOCKSTEP_TOKEN > token; exec sleep 60");
+    let candidate = spawn(&cli, &format!("elect --again {NAME}"), &script);
+    let take_number = |file| {
+        let number = written_number(&cli, file);
+        std::fs::remove_file(cli.path(file)).expect("remove the file");
+        number
+    };
+    let crash = |daemon| {
+        kill_process(pid(daemon), Signal::KILL).expect("the daemon was spared");
+        wait_until("the daemon is reaped", WAIT_TIMEOUT, || test_kill_process(pid(daemon)).err());
+    };
+    let first = take_number("daemon");
+    cli.ok(&format!("revoke {NAME} {}", take_number("token")));
+    let second = take_number("daemon");
+    crash(first);
+
+    let _rival = spawn(&cli, &format!("elect {NAME}"), AWAIT_GATE);
+    cli.await_count(NAME, "waiters_total", 1);
+    cli.ok(&format!("revoke {NAME} {}", take_number("token")));
+    wait_until("the second term ends", WAIT_TIMEOUT, || {
+        (candidate.stderr().matches("campaigning").count() == 2).then_some(())
+    });
+    cli.await_count(NAME, "waiters_total", 1);
+    crash(second);
+    candidate.signal(Signal::TERM);
+    expect_exit(candidate, 143, "");
 }
 
 /// The holder can neither see nor signal the worker, which runs under another user id.
