@@ -286,6 +286,25 @@ fn remaining_processes_get_one_sigterm_and_keep_the_lock() {
 }
 
 #[test]
+fn documented_trap_sends_its_step_one_sigterm() {
+    let guide = include_str!("../../../../docs/guide/shell.md");
+    let mut blocks = guide.split("```").filter_map(|block| block.strip_prefix("sh\n"));
+    let script = blocks.find(|block| block.starts_with("trap ")).expect("the guide shows a trap");
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    // The step takes a second to shut down.
+    cli.write("step", "trap 'echo term' TERM; sleep 60 & echo $1; wait; kill $!; sleep 1; echo stopped");
+    let script = script.replace("./", "sh step ");
+    for shell in ["sh", "bash"] {
+        cli.write("job", &script);
+        let holder = spawn(&cli, &format!("lock {NAME}"), &format!("exec {shell} job"));
+        await_stdout(&holder, "export.sh");
+        holder.signal(Signal::TERM);
+        assert_eq!(expect_exit(holder, 143, "").stdout, "export.sh\nterm\nstopped\n", "{shell}");
+    }
+}
+
+#[test]
 fn interrupt_ends_a_stopped_command() {
     let cluster = Cluster::start(1);
     let cli = Cli::of(&cluster);
