@@ -106,7 +106,7 @@ class Deployment:
         ):
             return True
 
-    def start_balancer(self, program, address):
+    def start_balancer(self, program, address, proxies=None):
         """Starts a load balancer. Returns the name of its process."""
         name = program if address == self.balancer else f"{program}-{address}"
         directory, certs = self.directory / name, self.directory / "certs"
@@ -115,7 +115,7 @@ class Deployment:
         (directory / "balancer.pem").write_text(
             (certs / "proxy.crt").read_text() + (certs / "proxy.key").read_text()
         )
-        self._spawn(name, balancers.PROGRAMS[program](directory, address, self.proxies), name)
+        self._spawn(name, balancers.PROGRAMS[program](directory, address, proxies or self.proxies), name)
         wait_until(lambda: self._is_ready(address))
         return name
 

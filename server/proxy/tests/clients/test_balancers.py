@@ -4,6 +4,9 @@ import contextlib
 import json
 import queue
 import secrets
+import socket
+import ssl
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,7 +14,7 @@ import lockstep_pb2 as pb
 import pytest
 import requests
 from balancers import PROGRAMS
-from deployment import IDS, free_addresses, wait_until
+from deployment import HOST, IDS, free_addresses, wait_until
 
 # The balancers time out after 60 s, and a proxy closes an idle connection within 120 s.
 QUIET_SECONDS = 125
@@ -123,6 +126,71 @@ def test_keep_alive_stream_has_no_size_limit(deployment, addresses, program):
             assert next(replies).valid_ms > 0
         finally:
             outgoing.put(None)
+
+
+class Relay:
+    """Forwards TCP connections to a proxy."""
+
+    def __init__(self, proxy):
+        self._proxy_port = int(proxy.rpartition(":")[2])
+        self._listener = socket.create_server((HOST, 0))
+        self.sockets = []
+        self.address = f"{HOST}:{self._listener.getsockname()[1]}"
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def _accept(self):
+        with contextlib.suppress(OSError):
+            while True:
+                balancer, _ = self._listener.accept()
+                proxy = socket.create_connection((HOST, self._proxy_port))
+                self.sockets += [balancer, proxy]
+                for ends in ((balancer, proxy), (proxy, balancer)):
+                    threading.Thread(target=self._copy, args=ends, daemon=True).start()
+
+    @staticmethod
+    def _copy(source, sink):
+        with contextlib.suppress(OSError):
+            while data := source.recv(65_536):
+                sink.sendall(data)
+            sink.shutdown(socket.SHUT_WR)
+
+    def close(self):
+        sockets = [self._listener, *self.sockets]
+        cut(sockets)
+        for it in sockets:
+            it.close()
+
+
+def cut(sockets):
+    for it in sockets:
+        with contextlib.suppress(OSError):
+            it.shutdown(socket.SHUT_RDWR)
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_sent_request_is_not_repeated(deployment, program, name):
+    deployment.leaders()
+    with contextlib.ExitStack() as stack:
+        relays = {i: stack.enter_context(contextlib.closing(Relay(deployment.proxies[i]))) for i in IDS}
+        (address,) = free_addresses(1)
+        balancer = deployment.start_balancer(program, address, {i: it.address for i, it in relays.items()})
+        stack.callback(deployment.kill, balancer)
+        stack.enter_context(deployment.admin.lock(name))
+        body = json.dumps({"name": name, "key": secrets.token_hex(), "ttl_ms": 1_000, "wait_ms": 60_000})
+        tls = ssl.create_default_context(cafile=deployment.ca)
+        connection = socket.create_connection((HOST, int(address.rpartition(":")[2])), timeout=30)
+        caller = stack.enter_context(tls.wrap_socket(connection, server_hostname=HOST))
+        # One write, because nginx does not keep a body that arrives after its headers, and so could not repeat it.
+        caller.sendall(
+            f"POST /v1/acquire-lease HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {deployment.token}\r\n"
+            f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
+        )
+        wait_until(lambda: deployment.admin.get(name).waiter_count == 1)
+        # List them first, to spare the connection of a second copy.
+        cut([connection for relay in relays.values() for connection in relay.sockets])
+        # A proxy would answer a second copy with 423. HAProxy may close the connection instead of answering.
+        with contextlib.suppress(ConnectionResetError):
+            assert caller.recv(len("HTTP/1.1 5")) in (b"HTTP/1.1 5", b"")
 
 
 def test_probes_take_a_stopping_proxy_out_of_rotation(deployment, addresses):
