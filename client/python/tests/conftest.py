@@ -1,13 +1,15 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
+import tempfile
 import textwrap
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import IO, TypeAlias
+from typing import IO, Any, TypeAlias
 
 import pytest
 
@@ -15,6 +17,7 @@ from lockstep.testing import Server
 
 NAME = "/ls/test/job"
 BINARY = os.path.abspath(shutil.which(os.environ.get("LOCKSTEP_BINARY", "lockstep")) or "lockstep")
+NOBODY = 65_534
 
 Spawn: TypeAlias = Callable[[str], "subprocess.Popen[str]"]
 
@@ -34,6 +37,32 @@ def anyio_backend() -> str:
 @pytest.fixture
 def server(lockstep_server: Server) -> Server:
     return lockstep_server
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[None]:
+    # PostgreSQL refuses to run as root, and another user may have no access to the target directory.
+    with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("PG")]:
+            patch.delenv(name)
+        patch.setenv("PGHOST", directory)
+        patch.setenv("PGUSER", "postgres")
+        options: dict[str, Any] = {"cwd": directory}
+        if os.getuid() == 0:
+            os.chown(directory, NOBODY, NOBODY)
+            options.update(user=NOBODY, group=NOBODY)
+        subprocess.run(
+            ["initdb", "-D", "data", "-A", "trust", "-U", "postgres", "-E", "UTF8", "-N"],
+            check=True,
+            **options,
+        )
+        command = ["postgres", "-D", "data", "-c", "listen_addresses=", "-k", directory]
+        with subprocess.Popen(command, **options) as process:
+            try:
+                wait_until(lambda: subprocess.run(["pg_isready", "--quiet"]).returncode == 0)
+                yield
+            finally:
+                process.send_signal(signal.SIGQUIT)
 
 
 @pytest.fixture

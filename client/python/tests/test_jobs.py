@@ -5,7 +5,6 @@ import re
 import signal
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -23,33 +22,6 @@ Process: TypeAlias = "subprocess.Popen[str]"
 PROGRAM = Path(__file__).parents[1] / "examples/jobs.py"
 FENCED = PROGRAM.read_text()
 UNFENCED = re.sub(r" AND fence <?= %\(fence\)s", "", FENCED)
-NOBODY = 65_534
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[None]:
-    # PostgreSQL refuses to run as root, and another user may have no access to the target directory.
-    with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
-        for name in [name for name in os.environ if name.startswith("PG")]:
-            patch.delenv(name)
-        patch.setenv("PGHOST", directory)
-        patch.setenv("PGUSER", "postgres")
-        options: dict[str, Any] = {"cwd": directory}
-        if os.getuid() == 0:
-            os.chown(directory, NOBODY, NOBODY)
-            options.update(user=NOBODY, group=NOBODY)
-        subprocess.run(
-            ["initdb", "-D", "data", "-A", "trust", "-U", "postgres", "-E", "UTF8", "-N"],
-            check=True,
-            **options,
-        )
-        command = ["postgres", "-D", "data", "-c", "listen_addresses=", "-k", directory]
-        with subprocess.Popen(command, **options) as process:
-            try:
-                wait_until(lambda: subprocess.run(["pg_isready", "--quiet"]).returncode == 0)
-                yield
-            finally:
-                process.send_signal(signal.SIGQUIT)
 
 
 @pytest.fixture

@@ -245,6 +245,8 @@ class Lock(BaseLock):
 
         A parameter named `hold` receives the `Hold`, and callers omit it. A field in the lock's name, as in
         `/ls/shop/orders/{order_id}`, is replaced by that argument, escaped into one segment.
+
+        Put a decorator that runs a transaction below this one, so that it commits before the release.
         """
         if inspect.iscoroutinefunction(function):
             raise TypeError(_ASYNC_WORK)

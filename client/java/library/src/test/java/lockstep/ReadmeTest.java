@@ -46,6 +46,10 @@ class ReadmeTest {
         var arguments = new ArrayList<>(List.of("-Xlint:all,-path", "-Werror", "-cp", CLASS_PATH));
         var names = new ArrayList<String>();
         for (var program : PROGRAM.matcher(readme).results().toList()) {
+            // Spring is not on the class path. The Spring Integration adapter's TransactionTest runs these.
+            if (program.group(1).contains("import org.springframework.")) {
+                continue;
+            }
             names.add(program.group(2));
             Path source = directory.resolve(program.group(2) + ".java");
             arguments.add(Files.writeString(source, program.group(1)).toString());

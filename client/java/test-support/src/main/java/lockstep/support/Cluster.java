@@ -16,7 +16,7 @@ import lockstep.LockstepClient;
 /** One node with TLS, whose clients are the tenant {@code shop} of the policy in docs/ops/security.md. */
 public final class Cluster implements AutoCloseable {
     /** Outgoing connections do not use this address, so a free port on it stays free. */
-    private static final String HOST = "127.0.0.18";
+    static final String HOST = "127.0.0.18";
     private static final Pattern POLICY = Pattern.compile("(?s)policy.toml <<EOF\n(.*?)\\[principals.\"token:billing\"]");
 
     private final Path directory;
@@ -98,7 +98,7 @@ public final class Cluster implements AutoCloseable {
         kill();
     }
 
-    private static ServerSocket listen() throws IOException {
+    static ServerSocket listen() throws IOException {
         return new ServerSocket(0, 1, InetAddress.getByName(HOST));
     }
 

@@ -8,11 +8,15 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.TimeUnit;
+import java.util.function.UnaryOperator;
 import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 import javax.tools.ToolProvider;
 
-/** Processes that share a working directory, and have the classes of the module's README on their class path. */
+/**
+ * Processes that share a working directory. Their class path has the classes of the module's README, and the Spring
+ * beans of the library's README.
+ */
 public final class Replicas implements AutoCloseable {
     private static final String CLASS_PATH = System.getProperty("java.class.path");
     private static final Pattern SNIPPET = Pattern.compile("(?s)```java\n(.*?class (\\w+).*?)```");
@@ -32,13 +36,22 @@ public final class Replicas implements AutoCloseable {
     private final List<Line> output = new CopyOnWriteArrayList<>();
 
     public Replicas(Cluster cluster, Path directory) throws IOException {
+        this(cluster, directory, UnaryOperator.identity());
+    }
+
+    /** Edits the source of each class first, so that a test can show what a mistake would do. */
+    public Replicas(Cluster cluster, Path directory, UnaryOperator<String> edit) throws IOException {
         this.cluster = cluster;
         this.directory = directory;
         Runtime.getRuntime().addShutdownHook(new Thread(this::close));
         var arguments = new ArrayList<>(List.of("-Xlint:all,-path,-classfile", "-Werror", "-cp", CLASS_PATH));
-        for (var snippet : SNIPPET.matcher(Files.readString(Path.of("README.md"))).results().toList()) {
+        var snippets = new ArrayList<>(SNIPPET.matcher(Files.readString(Path.of("README.md"))).results().toList());
+        SNIPPET.matcher(Files.readString(Path.of("../README.md"))).results()
+            .filter(snippet -> snippet.group(1).contains("import org.springframework."))
+            .forEach(snippets::add);
+        for (var snippet : snippets) {
             Path source = directory.resolve(snippet.group(2) + ".java");
-            arguments.add(Files.writeString(source, snippet.group(1)).toString());
+            arguments.add(Files.writeString(source, edit.apply(snippet.group(1))).toString());
         }
         if (ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)) != 0) {
             throw new AssertionError("the README does not compile");

@@ -1,0 +1,67 @@
+package lockstep.shedlock;
+
+import static org.assertj.core.api.Assertions.assertThat;
+
+import java.io.IOException;
+import java.nio.file.Path;
+import java.util.function.UnaryOperator;
+import javax.sql.DataSource;
+import lockstep.support.Cluster;
+import lockstep.support.Database;
+import lockstep.support.Replicas;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+import org.springframework.boot.SpringApplication;
+import org.springframework.context.annotation.Bean;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.annotation.EnableTransactionManagement;
+
+/** The README's transactional job, against a real PostgreSQL. */
+class TransactionTest {
+    /** Spring reads this configuration before ShedLock's, which puts the transaction outside if their orders are equal. */
+    @EnableTransactionManagement
+    public static class Application {
+        public static void main(String[] args) throws Exception {
+            new SpringApplication(Application.class, Class.forName("Scheduling"), Class.forName("Refill")).run();
+        }
+
+        @Bean
+        DataSource dataSource() throws IOException {
+            return new DriverManagerDataSource(Database.url());
+        }
+
+        @Bean
+        JdbcTemplate jdbc(DataSource source) {
+            return new JdbcTemplate(source);
+        }
+
+        @Bean
+        JdbcTransactionManager transactionManager(DataSource source) {
+            return new JdbcTransactionManager(source);
+        }
+    }
+
+    @TempDir
+    Path directory;
+
+    @Test
+    void jobCommitsBeforeTheRelease() throws Exception {
+        assertThat(commitsUnderLock(UnaryOperator.identity())).isTrue();
+    }
+
+    @Test
+    void defaultOrderCanReleaseBeforeTheCommit() throws Exception {
+        assertThat(commitsUnderLock(source -> source.replace(", order = 0", ""))).isFalse();
+    }
+
+    private boolean commitsUnderLock(UnaryOperator<String> edit) throws Exception {
+        try (var database = new Database(directory);
+            var cluster = new Cluster(directory);
+            var replicas = new Replicas(cluster, directory, edit)) {
+            replicas.launch(Application.class);
+            return database.commitsUnder("/ls/shop-jobs/refill", cluster, replicas);
+        }
+    }
+}
