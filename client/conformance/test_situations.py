@@ -11,6 +11,8 @@ from test_handover import await_term, campaign
 from test_locks import LONG_TTL
 
 DEFAULT_TTL = 10
+# Seconds of outage after which Rust and Python have abandoned a session.
+ABANDONED_AFTER = DEFAULT_TTL + 45
 DISCARDED = "never released"
 OWN_HOLD = "this client holds it"
 # Seconds for which a timed acquire may wait for the cluster's verdict.
@@ -80,8 +82,8 @@ def test_leadership_query_uses_the_local_deadline(cluster, start, name):
 
 
 @libraries
-@pytest.mark.parametrize("fault", ["killed", "frozen"])
-def test_leader_and_waiter_resume_promptly_after_a_long_outage(cluster, start, name, fault):
+@pytest.mark.parametrize(("fault", "seconds"), [("killed", 30), ("frozen", 30), ("killed", ABANDONED_AFTER + 1)])
+def test_leader_and_waiter_resume_promptly_after_a_long_outage(cluster, start, name, fault, seconds):
     """Time without a leader does not count, so the cluster still has the lost holds when it returns."""
     worker = start(ttl=DEFAULT_TTL)
     await_term(campaign(worker, name, "prompt"))
@@ -89,7 +91,7 @@ def test_leader_and_waiter_resume_promptly_after_a_long_outage(cluster, start, n
     worker.send(f"acquire waiter {name}-lock exclusive forever")
     cluster.await_waiter(f"{name}-lock")
     with getattr(cluster, fault)(*NODES):
-        time.sleep(30)
+        time.sleep(seconds)
         worker.expect("leader", "stopped")
         worker.expect("holder", "lost")
     # The cluster has returned once it grants a lock.

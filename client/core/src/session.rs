@@ -1,5 +1,6 @@
 //! The session layer: deadlines, request ids and holds.
 
+mod abandoned;
 mod call;
 mod command;
 mod hold_options;
@@ -58,6 +59,10 @@ pub struct ClientCore {
     by_id: BTreeMap<SessionId, SessionKey>,
     /// The session of each granted acquire.
     holds: IdMap<CallId, SessionKey>,
+    /// The session of each lost hold that the user has not released yet.
+    lost_holds: IdMap<CallId, SessionKey>,
+    /// Ended sessions that are closed when the user has released their lost holds.
+    abandoned: IdMap<SessionKey, Session>,
     grants: u64,
     /// Sessions that may have something to send.
     dirty: SortedSet<SessionKey>,
@@ -98,6 +103,8 @@ impl ClientCore {
             sessions: IdMap::default(),
             by_id: BTreeMap::new(),
             holds: IdMap::default(),
+            lost_holds: IdMap::default(),
+            abandoned: IdMap::default(),
             grants: 0,
             dirty: SortedSet::new(),
             timers: LazyTimers::default(),

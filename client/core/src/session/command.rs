@@ -43,6 +43,8 @@ impl ClientCore {
         self.advance_time(now);
         let closed = Outcome::Closed { released_total: 0, released: Vec::new() };
         let Some(session) = self.sessions.get(&key).filter(|session| !session.is_closing) else {
+            self.close_abandoned(key);
+            self.flush();
             return self.finish_immediately(closed);
         };
         if self.must_expire(key) {
@@ -104,12 +106,14 @@ impl ClientCore {
             self.move_to_background(cancel);
             self.requeue(cancel);
         } else {
+            self.release_lost_hold(call);
             self.leases.cancel(call, self.now);
         }
         self.flush();
     }
 
-    /// Releases a hold, which becomes invalid immediately.
+    /// Releases a hold, which becomes invalid immediately. Call it for a lost hold too: a session that ended
+    /// [unconfirmed](LossReason::Unconfirmed) is closed only after that.
     ///
     /// A hold with a lock-delay that is past its local deadline is [abandoned](ClientCore::abandon) instead,
     /// with the outcome [`Outcome::StaleToken`].
@@ -119,6 +123,8 @@ impl ClientCore {
             self.abandon(acquire, now);
         }
         let Some((key, hold)) = self.take_hold(acquire) else {
+            self.release_lost_hold(acquire);
+            self.flush();
             return self.finish_immediately(Outcome::StaleToken);
         };
         let body =

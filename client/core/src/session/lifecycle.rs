@@ -7,14 +7,14 @@ use lockstep_wire::reply::EndReason;
 
 use super::ClientCore;
 use super::call::Body;
-use super::state::{Hold, lease_ns};
+use super::state::{Hold, Session, lease_ns};
 use crate::outcome::{CallId, Condition, Event, Failure, LossReason, Outcome, SessionKey};
 use crate::retry::Effect;
 use crate::time::Time;
 
 /// How long a close is retried after its timeout. Sessions do not expire while a cell has no leader, so one
 /// that is left open would keep its locks for up to a TTL after the outage.
-const CLOSE_RETRY_MS: u64 = 3_600_000;
+pub(super) const CLOSE_RETRY_MS: u64 = 3_600_000;
 
 impl ClientCore {
     /// Extends the lease after the cell acknowledged a request sent at `sent_at`.
@@ -50,7 +50,7 @@ impl ClientCore {
             self.set_condition(key, Condition::Jeopardy);
         }
         if self.now >= grace_deadline {
-            self.end_session(key, LossReason::Unconfirmed);
+            self.abandon_session(key);
         } else {
             self.arm_lease(key);
         }
@@ -126,7 +126,15 @@ impl ClientCore {
 
     /// Removes a session after `invalidate_session`.
     pub(super) fn remove_session(&mut self, key: SessionKey) {
-        let Some(session) = self.sessions.remove(&key) else { return };
+        let Some(session) = self.take_session(key).or_else(|| self.abandoned.remove(&key)) else { return };
+        for acquire in session.lost_holds.iter() {
+            self.lost_holds.remove(acquire);
+        }
+    }
+
+    /// Removes a session from all queues and timers, and completes its remaining calls.
+    pub(super) fn take_session(&mut self, key: SessionKey) -> Option<Session> {
+        let session = self.sessions.remove(&key)?;
         if let Some(id) = session.id {
             self.by_id.remove(&id);
         }
@@ -136,6 +144,7 @@ impl ClientCore {
         for &call in session.calls.iter() {
             self.finish(call, Outcome::Closed { released_total: 0, released: Vec::new() });
         }
+        Some(session)
     }
 
     pub(super) fn take_hold(&mut self, acquire: CallId) -> Option<(SessionKey, Hold)> {
@@ -149,6 +158,10 @@ impl ClientCore {
     pub(super) fn lose_hold(&mut self, acquire: CallId, loss: LossReason) {
         let Some((session, hold)) = self.take_hold(acquire) else { return };
         if !hold.is_withheld {
+            if let Some(state) = self.sessions.get_mut(&session) {
+                state.lost_holds.insert(acquire);
+                self.lost_holds.insert(acquire, session);
+            }
             self.events.push_back(Event::HoldLost { session, acquire, reason: loss });
             return;
         }
@@ -260,6 +273,9 @@ impl ClientCore {
         let loss = if is_replaced { LossReason::ClusterChanged } else { LossReason::Unconfirmed };
         for key in self.sessions.sorted_keys() {
             self.end_session(key, loss);
+        }
+        for key in self.abandoned.sorted_keys() {
+            self.remove_session(key);
         }
     }
 

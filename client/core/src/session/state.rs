@@ -75,6 +75,8 @@ pub(super) struct Session {
     /// Non-mutations waiting for the session to be attached.
     pub(super) other_calls: SortedSet<CallId>,
     pub(super) holds: SortedMap<CallId, Hold>,
+    /// Holds that were reported as lost, and that the user has not released yet.
+    pub(super) lost_holds: SortedSet<CallId>,
 }
 
 impl Session {
@@ -104,12 +106,18 @@ impl Session {
             acquires: VecDeque::new(),
             other_calls: SortedSet::new(),
             holds: SortedMap::new(),
+            lost_holds: SortedSet::new(),
         }
     }
 
     /// Whether the session is open and not closing.
     pub(super) fn is_live(&self) -> bool {
         !self.is_closing && matches!(self.condition, Condition::Safe | Condition::Jeopardy)
+    }
+
+    /// Whether the session has no holds and no pending calls.
+    pub(super) fn is_unused(&self) -> bool {
+        self.holds.is_empty() && self.lost_holds.is_empty() && self.calls.is_empty()
     }
 
     /// Whether the lease is valid at `now`.

@@ -1,5 +1,6 @@
 //! Tests of the core against the in-memory cell, with a manually driven network and clock.
 
+mod abandoned;
 mod cancel;
 mod keep_alive;
 mod link;

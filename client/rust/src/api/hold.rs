@@ -289,7 +289,14 @@ impl Hold {
             return Ok(());
         }
         let operation = Operation::Release(Arc::clone(&self.granted.state));
+        let call = self.granted.call;
         if self.granted.state.loss().is_some() {
+            // The core closes an abandoned session only when all its holds are released.
+            self.session.handle().notify(Command::Release {
+                call,
+                reply: None,
+                operation: operation.clone(),
+            });
             return Err(match self.session.condition() {
                 Condition::Ended(reason) => Error::SessionEnded { operation: operation.to_string(), reason },
                 Condition::Opening | Condition::Safe | Condition::Jeopardy => {
@@ -297,7 +304,6 @@ impl Hold {
                 }
             });
         }
-        let call = self.granted.call;
         let request = self.session.handle().request(&operation, |reply| Command::Release {
             call,
             reply: Some(reply),

@@ -1,12 +1,14 @@
 //! Tests of explicit sessions and their holds.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
 use super::{NAME, TTL, hold};
 use crate::testing::Cell;
-use crate::{EndReason, Error, LossReason};
+use crate::{EndReason, Error, Listener, LossReason};
 
 #[tokio::test(start_paused = true)]
 async fn hold_is_valid_until_released_or_dropped() {
@@ -98,4 +100,30 @@ async fn close_continues_after_its_timeout() {
     cell.reconnect(&client);
     sleep(2 * TTL).await;
     assert!(!cell.is_held(NAME));
+}
+
+/// This cell expires the session first, so only the client's attempts to connect show the close.
+#[tokio::test(start_paused = true)]
+async fn failed_release_of_a_lost_hold_starts_the_close_of_its_abandoned_session() {
+    #[derive(Debug)]
+    struct Retries(AtomicU32);
+    impl Listener for Retries {
+        fn on_retry(&self, _: &str, _: &Error) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    let cell = Cell::new();
+    let retries = Arc::new(Retries(AtomicU32::new(0)));
+    let client = cell.client_with_listener(retries.clone());
+    let held = hold(&client, NAME).await.unwrap();
+    cell.partition(&client);
+    assert_eq!(held.lost().await, LossReason::Unconfirmed);
+    sleep(TTL).await;
+    retries.0.store(0, Ordering::Relaxed);
+    sleep(TTL).await;
+    assert_eq!(retries.0.load(Ordering::Relaxed), 0);
+    assert!(matches!(held.release().await, Err(Error::SessionEnded { .. })));
+    sleep(TTL).await;
+    assert!(retries.0.load(Ordering::Relaxed) > 0);
 }

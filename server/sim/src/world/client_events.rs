@@ -39,6 +39,8 @@ impl Client {
                 }
                 Event::HoldLost { session, acquire, reason } => {
                     self.on_lost(session, acquire, reason, env);
+                    // The application drops its guard, which lets the core close an abandoned session.
+                    self.core.release(acquire, local);
                 }
             }
         }
