@@ -16,6 +16,9 @@ jobs:
       commands: bash .ci/nightly --except long-run properties latency load coverage-marks
       cache: nightly
       timeout-minutes: 300
+      upload-on-failure: |
+        target/linearizability/run/test_history*/history-*
+        target/linearizability/run/test_history*/*.log
 
   # These steps share a build that no other step uses.
   workspace:

@@ -19,6 +19,10 @@ on:
         description: Paths to keep with a successful run.
         type: string
         default: ""
+      upload-on-failure:
+        description: Paths to keep with a failed run, if they exist. Only one job of a workflow may set this.
+        type: string
+        default: ""
 
 permissions:
   contents: read
@@ -63,3 +67,9 @@ jobs:
         with:
           path: ${{ inputs.upload }}
           if-no-files-found: error
+      - if: failure() && inputs.upload-on-failure != ''
+        uses: actions/upload-artifact@v4
+        with:
+          name: failure
+          path: ${{ inputs.upload-on-failure }}
+          if-no-files-found: ignore
