@@ -18,7 +18,8 @@ groups:
           runbook_url: docs/ops/runbook.md#locks-are-not-granted
 
       # A leader without a majority steps down and stops reporting its members, so this rule uses scrapes. A node that is
-      # down counts for the cells that it last hosted. The other terms cover nodes that have not been seen for a day.
+      # down counts for the cells that it last hosted. The other terms cover nodes that have not been seen for a day,
+      # and a cluster whose targets have all vanished.
       - alert: LockstepMajorityDown
         expr: |
           count by (cluster) (
@@ -26,6 +27,7 @@ groups:
                 * on (cluster, instance) group_left () up{job="lockstep"}) <= 0.5
               or max by (cluster, cell) (lockstep_cell_hosted) == 0)
             or max by (cluster) (up{job="lockstep"}) == 0
+            or (count by (cluster) (last_over_time(up{job="lockstep"}[1h])) unless count by (cluster) (up{job="lockstep"}))
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -437,11 +439,13 @@ groups:
           runbook_url: docs/ops/runbook.md#clients-wait-to-connect
 
       - alert: LockstepAuthenticationFailing
-        expr: sum by (cluster) (rate(lockstep_authentication_failures_total[5m])) > 1
+        expr: |
+          sum by (cluster) (rate(lockstep_authentication_failures_total[5m])
+            or rate(lockstep_proxy_errors_total{reason="UNAUTHENTICATED"}[5m])) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Over 1 connection per second has invalid credentials."
+          summary: "Over 1 connection or proxied request per second has invalid credentials."
           runbook_url: docs/ops/runbook.md#requests-are-rejected
 
   - name: lockstep-proxy
@@ -452,6 +456,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus cannot scrape proxy {{ $labels.instance }}."
+          runbook_url: docs/ops/runbook.md#a-proxy-fails
+
+      - alert: LockstepAllProxiesDown
+        expr: max by (cluster) (up{job="lockstep-proxy"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus cannot scrape any proxy, so gRPC and HTTP callers may get no locks."
           runbook_url: docs/ops/runbook.md#a-proxy-fails
 
       # A proxy that has never reached the cluster reports 0 cells.

@@ -47,6 +47,17 @@ tests:
 
   - interval: 1m
     input_series:
+      # All targets of x vanish, and one of y.
+      - {series: 'up{job="lockstep",cluster="x",instance="a"}', values: 1 stale}
+      - {series: 'up{job="lockstep",cluster="y",instance="a"}', values: 1 stale}
+      - {series: 'up{job="lockstep",cluster="y",instance="b"}', values: 1+0x5}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepMajorityDown",alertstate="firing"})'
+        eval_time: 3m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'up{job="lockstep"}', values: 1+0x9 stale}
     alert_rule_test:
       - {alertname: LockstepNotScraped, eval_time: 14m, exp_alerts: []}
@@ -499,11 +510,26 @@ tests:
     input_series:
       - {series: 'lockstep_authentication_failures_total{cluster="x"}', values: 0+120x30}
       - {series: 'lockstep_authentication_failures_total{cluster="y"}', values: 0+30x30}
+      - {series: 'lockstep_proxy_errors_total{cluster="y",reason="DENIED"}', values: 0+120x30}
+      - {series: 'lockstep_proxy_errors_total{cluster="z",reason="UNAUTHENTICATED"}', values: 0+120x30}
     alert_rule_test:
       - {alertname: LockstepAuthenticationFailing, eval_time: 10m, exp_alerts: []}
     promql_expr_test:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepAuthenticationFailing",alertstate="firing"})'
         eval_time: 15m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}, {labels: '{cluster="z"}', value: 1}]
+
+  - interval: 1m
+    input_series:
+      - {series: 'up{cluster="x",instance="a",job="lockstep-proxy"}', values: 0+0x5}
+      - {series: 'up{cluster="x",instance="b",job="lockstep-proxy"}', values: 0+0x5}
+      - {series: 'up{cluster="y",instance="a",job="lockstep-proxy"}', values: 0+0x5}
+      - {series: 'up{cluster="y",instance="b",job="lockstep-proxy"}', values: 1+0x5}
+    alert_rule_test:
+      - {alertname: LockstepAllProxiesDown, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepAllProxiesDown",alertstate="firing"})'
+        eval_time: 1m
         exp_samples: [{labels: '{cluster="x"}', value: 1}]
 
   - interval: 1m
