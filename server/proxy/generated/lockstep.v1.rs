@@ -113,7 +113,7 @@ pub struct KeepAliveStreamResponse {
     /// See `KeepAliveResponse.change_counter`.
     #[prost(uint64, tag = "3")]
     pub change_counter: u64,
-    /// Set if the session was not renewed. The stream stays open.
+    /// Set if the session was not renewed. The stream stays open, unless the reason is `UNAUTHENTICATED`.
     #[prost(message, optional, tag = "4")]
     pub error: ::core::option::Option<KeepAliveError>,
     /// How long that request spent in the proxy. The deadline is `send time + waited_ms + valid_ms`.
@@ -995,6 +995,8 @@ pub mod lock_service_client {
         }
         /// Renews any number of sessions over one stream. Each request gets one reply, in any order. An open stream renews
         /// nothing by itself. If the stream fails, open a new one; the sessions are unaffected.
+        ///
+        /// A stream keeps the credentials with which it was opened, and fails with `UNAUTHENTICATED` once they are refused.
         pub async fn keep_alive_stream(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -1465,6 +1467,8 @@ pub mod lock_service_server {
             + 'static;
         /// Renews any number of sessions over one stream. Each request gets one reply, in any order. An open stream renews
         /// nothing by itself. If the stream fails, open a new one; the sessions are unaffected.
+        ///
+        /// A stream keeps the credentials with which it was opened, and fails with `UNAUTHENTICATED` once they are refused.
         async fn keep_alive_stream(
             &self,
             request: tonic::Request<tonic::Streaming<super::KeepAliveStreamRequest>>,

@@ -10,7 +10,7 @@ use lockstep_client::Status;
 use lockstep_relay::Renewed;
 use tokio::task::coop::{Unconstrained, unconstrained};
 use tokio::time::{Instant, Sleep, sleep};
-use tonic::Streaming;
+use tonic::{Code, Streaming};
 
 use crate::budget::Permit;
 use crate::limits::{RENEWAL_BYTES, STREAM_IDLE_INTERVAL, UNVERIFIED_STREAM_INTERVAL};
@@ -79,7 +79,12 @@ impl KeepAlives {
                 reply.waited_ms = renewed.validity.waited_ms;
                 reply.change_counter = renewed.changes.into();
             }
-            Err(Problem { code, reason, detail, .. }) => {
+            Err(problem) => {
+                // A stream cannot change its credentials, so its caller needs a new one after a rotation.
+                if problem.code == Code::Unauthenticated {
+                    self.input = Err(Some(problem.clone().into()));
+                }
+                let Problem { code, reason, detail, .. } = problem;
                 reply.error =
                     Some(KeepAliveError { code: code as u32, reason: reason.to_owned(), message: detail });
             }

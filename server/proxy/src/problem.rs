@@ -21,7 +21,7 @@ const RETRY_AFTER_MS: u32 = 100;
 const DETAIL_BYTES_MAX: usize = 768;
 
 /// A failed request.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Problem {
     /// A stable name for programs.
     pub(crate) reason: &'static str,

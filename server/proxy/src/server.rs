@@ -43,6 +43,8 @@ pub struct Config {
     pub upstream: UpstreamConfig,
     /// The listener's TLS settings, or `None` for plaintext.
     pub tls: Option<TlsState>,
+    /// Whether to listen in plaintext despite `tls`, which then only supplies the certificate's metrics.
+    pub is_plaintext: bool,
     /// The browser defences. `is_tls` is derived from `tls`.
     pub guard: Guard,
     /// The memory budget. It also sets the upstream's limit for watches.
@@ -97,8 +99,10 @@ impl Proxy {
     ///
     /// Fails if the upstream configuration is invalid, or a thread cannot be created.
     pub fn start(listener: std::net::TcpListener, config: Config) -> io::Result<Proxy> {
-        let Config { mut upstream, tls, mut guard, memory, connections_max, threads, drain_delay, registry } =
-            config;
+        let Config {
+            mut upstream, mut guard, memory, connections_max, threads, drain_delay, registry, ..
+        } = config;
+        let tls = config.tls.clone().filter(|_| !config.is_plaintext);
         upstream.watches_bytes_max = memory.watch_buffer_bytes();
         guard.is_tls = tls.is_some();
         let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
@@ -118,7 +122,7 @@ impl Proxy {
             admission: admission.clone(),
             upstream: upstream.clone(),
             budget: Arc::clone(&budget),
-            tls: tls.clone(),
+            tls: config.tls,
         };
         let metrics = Metrics::new(registry, state);
         let shared = Arc::new(Shared {

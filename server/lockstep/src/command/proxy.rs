@@ -87,10 +87,11 @@ fn serve(arguments: &ProxyArgs) -> Result<()> {
     let cluster = cluster_id_from_env()?;
     let address = resolve_listen_address(&arguments.listen)?;
     let upstream_tls = arguments.tls.clone().load().map_err(NodeError::from)?;
-    // Loaded even for a plaintext listener, to check the certificate's role.
+    // Loaded even for a plaintext listener, to check the certificate's role and report its expiry.
     let files = server_options(arguments)?.map(ServerTls::load_proxy).transpose().map_err(NodeError::from)?;
-    let tls = files.filter(|_| !arguments.plaintext).map(proxy::reload).transpose()?;
-    if tls.is_none() && !address.ip().is_loopback() {
+    let tls = files.map(proxy::reload).transpose()?;
+    let is_plaintext = arguments.plaintext || tls.is_none();
+    if is_plaintext && !address.ip().is_loopback() {
         ensure!(
             arguments.insecure,
             "refusing to listen on {address} without TLS; configure TLS (see docs/ops/proxy.md), \
@@ -110,6 +111,7 @@ fn serve(arguments: &ProxyArgs) -> Result<()> {
     let config = Config {
         upstream: UpstreamConfig { cluster, ..defaults.upstream },
         tls,
+        is_plaintext,
         connections_max: arguments.max_connections.map_or(defaults.connections_max, |count| count as usize),
         threads: arguments.threads,
         drain_delay: arguments.drain_delay,

@@ -50,6 +50,7 @@ pub(crate) fn config(
     Config {
         upstream: UpstreamConfig { tls, ..UpstreamConfig::new(endpoints) },
         tls: None,
+        is_plaintext: false,
         guard: Guard { is_tls: false, hosts: hosts.into(), setting },
         memory,
         connections_max: connections_max(raise_open_files()).min(memory.connections_max()),

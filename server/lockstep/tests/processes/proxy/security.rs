@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use futures_util::{StreamExt, stream};
 use lockstep_client::BearerToken;
-use lockstep_proxy::v1::KeepAliveRequest;
+use lockstep_proxy::v1::{KeepAliveRequest, KeepAliveStreamRequest};
 use lockstep_tls::rustls::pki_types::pem::PemObject;
 use lockstep_tls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use lockstep_tls::rustls::{ClientConfig, RootCertStore};
@@ -81,10 +82,16 @@ fn cell_authorizes_the_callers_certificate_or_token() {
 
             assert_eq!(ci.post("get-lock", json!({ "name": LOCK })).await.1["mode"], "MODE_SHARED");
             assert_eq!(ci.post("get-lock", json!({ "name": "/ls/pay/run" })).await.0, 403);
-            let stolen = ci.client().await.keep_alive(KeepAliveRequest { session }).await;
+            let stolen = ci.client().await.keep_alive(KeepAliveRequest { session: session.clone() }).await;
             assert_eq!(reason(stolen), (Code::NotFound, "SESSION_EXPIRED".into()));
             let wrong = Some(BearerToken::from_random([8; 32]).expose().to_owned());
             let wrong = ApiClient { token: wrong, ..with_tls(proxy, &cluster, Some("shop")) };
+            // A stream cannot change its token, so it must fail for the caller to open one with the new token.
+            let request = KeepAliveStreamRequest { session, sequence: 1 };
+            let requests = stream::iter([request]).chain(stream::pending());
+            let mut replies = wrong.client().await.keep_alive_stream(requests).await.unwrap().into_inner();
+            assert_eq!(replies.message().await.unwrap().unwrap().error.unwrap().reason, "UNAUTHENTICATED");
+            assert_eq!(replies.message().await.unwrap_err().code(), Code::Unauthenticated);
             for caller in [wrong, with_tls(proxy, &cluster, Some("node-1")), anonymous.clone()] {
                 assert_eq!(reason(caller.client().await.get_lock(get_lock()).await).0, Code::Unauthenticated);
             }
@@ -96,6 +103,7 @@ fn cell_authorizes_the_callers_certificate_or_token() {
         }
         let local = ApiClient { token: token.clone(), ..sidecar };
         assert_eq!(local.post("get-lock", json!({ "name": LOCK })).await.1["holders_total"], 2);
+        assert!(local.get("/metrics").await.1.contains("lockstep_proxy_tls_expiry_timestamp_seconds "));
 
         let shop = with_tls(&listless, &cluster, Some("shop"));
         let callers = [ApiClient { token: token.clone(), ..shop.clone() }, shop];
