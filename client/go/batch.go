@@ -53,7 +53,7 @@ type batcher struct {
 type batchedCall struct {
 	// request belongs to the batcher while the call is unsent.
 	request *request
-	// done is closed once the other fields are set. Without a reply or an error, the call must be sent alone.
+	// done is closed once the other fields are set.
 	done  chan struct{}
 	route pool.Route
 	batchResult
@@ -85,19 +85,18 @@ func (b *batcher) attempt(ctx context.Context, r *request, read func(io.Reader) 
 		return pool.Route{}, ctx.Err()
 	}
 
-	r.mayHaveExecuted = call.mayHaveExecuted
-	err := call.failure
-	switch {
-	case err != nil:
-	case call.Error != nil:
-		err = call.Error
-	case call.Reply != nil:
-		err = read(bytes.NewReader(call.Reply))
-	default:
+	if call.isReturned() {
 		return b.attemptAlone(ctx, r, read)
 	}
-	r.isBatched = err == nil
-	if err == nil || !r.isSent() {
+
+	r.mayHaveExecuted = call.mayHaveExecuted
+	err := call.readReply(read)
+	if err == nil {
+		r.isBatched = true
+		return call.route, nil
+	}
+	if !r.isSent() {
+		// The batch got no connection.
 		return call.route, err
 	}
 	r.onFailure(err)
@@ -105,6 +104,22 @@ func (b *batcher) attempt(ctx context.Context, r *request, read func(io.Reader) 
 		return b.transport.attempt(ctx, r, read)
 	}
 	return call.route, err
+}
+
+// isReturned reports whether no batch was attempted, so that the call must be sent alone.
+func (c *batchedCall) isReturned() bool {
+	return c.failure == nil && c.Error == nil && c.Reply == nil
+}
+
+// readReply passes the call's reply to read, or returns the error of the batch or of the call.
+func (c *batchedCall) readReply(read func(io.Reader) error) error {
+	if c.failure != nil {
+		return c.failure
+	}
+	if c.Error != nil {
+		return c.Error
+	}
+	return read(bytes.NewReader(c.Reply))
 }
 
 // singleRetry reports whether a call may have failed only because it was in a batch, and when to repeat it alone. Such a
