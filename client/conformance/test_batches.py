@@ -4,15 +4,17 @@ import contextlib
 import itertools
 import json
 import re
+import resource
 import threading
 import time
+import zlib
 from dataclasses import dataclass
 
 import pytest
 
 from balancers import PROGRAMS, Front
 from cluster import wait_until
-from driver import only
+from driver import TIMEOUT, only
 from network import Balancer, Response
 from test_locks import LONG_TTL
 
@@ -153,33 +155,126 @@ def test_batch_is_bounded_and_ordered_and_has_one_session(cluster, path, worker,
 
 
 @batching
-def test_queued_call_delays_no_other_and_keeps_its_place(cluster, path, worker, name):
-    unblock = cluster.block(name)
-    free, waiters = IDS[::2], IDS[1::2]
+def test_queued_call_delays_no_other_and_keeps_its_place(cluster, start, path, worker, name):
+    free = IDS[::2]
+    busy = [f"busy{i}" for i in range(10)]
+    waiters = dict(zip(IDS[1::2], itertools.cycle(busy)))
+    holder = start(ttl=LONG_TTL)
+    acquire_all(holder, name, ids=busy)
+    expect_all(holder, "acquired", busy)
     started = time.monotonic()
-    burst(worker, (f"acquire {id} {name}{f'/{id}' * (id in free)} exclusive forever" for id in IDS))
+    burst(worker, (f"acquire {id} {name}/{waiters.get(id, id)} exclusive forever" for id in IDS))
     expect_all(worker, "acquired", free)
     # A long poll takes 10 s, and an attempt that times out is repeated.
     assert time.monotonic() - started < 8
     assert len([call for call in path.calls("acquire") + path.batched("acquire") if id_of(call) in free]) == len(free)
 
+    for id in busy:
+        cluster.await_waiters(f"{name}/{id}", 2)
     wait_until(lambda: all(batch.response for batch in path.sent("acquire-batch")), "a batch has no response")
-    positions = {
-        int(call["request_id"]): result["reply"]["position"]
+    queued = [
+        (call, result["reply"]["position"])
         for batch in path.sent("acquire-batch")
         for call, result in zip(batch.calls, batch.results, strict=True)
-        if call["name"] == name
-    }
-    assert positions, "no waiter was in a batch"
+        if id_of(call) in busy
+    ]
+    assert queued, "no waiter was in a batch"
+    assert len({call["name"] for call, _ in queued}) == len(queued), "two waiters for one lock were batched"
+    request_ids = {int(call["request_id"]) for call, _ in queued}
     wait_until(
-        lambda: set(positions) <= {int(call["request_id"]) for call in path.calls("acquire")},
+        lambda: request_ids <= {int(call["request_id"]) for call in path.calls("acquire")},
         "a waiter has not continued alone",
     )
-    cluster.await_waiters(name, len(waiters))
-    queue = [int(waiter["acquire_id"]) for waiter in cluster.waiters(name)]
-    assert {id: queue.index(id) + 1 for id in positions} == positions
-    unblock()
-    wait_until(lambda: any(worker.take_all(id) for id in waiters), "no waiter has got the lock")
+    for call, position in queued:
+        queue = [int(waiter["acquire_id"]) for waiter in cluster.waiters(call["name"])]
+        assert queue.index(int(call["request_id"])) + 1 == position
+    release_all(holder, busy)
+    wait_until(lambda: any(worker.take_all(id) for id in waiters), "no waiter has got its lock")
+
+
+@batching
+def test_finished_acquire_keeps_no_later_one_out_of_batches(path, worker, name):
+    for _ in range(2):
+        path.log.clear()
+        acquire_all(worker, name, "forever")
+        expect_all(worker, "acquired")
+        path.batched("acquire")
+        release_all(worker)
+        expect_all(worker, "released")
+
+
+def take_turns(worker, ids, timeout=TIMEOUT):
+    """Releases each pending acquire once it is granted. `timeout` limits the time between two grants."""
+    pending = set(ids)
+    granted_at = time.monotonic()
+    while pending:
+        assert time.monotonic() - granted_at < timeout, f"the grants have stopped, with {len(pending)} acquires left"
+        time.sleep(0.003)
+        for id in list(pending):
+            for event in worker.take_all(id):
+                assert event.kind == "acquired", event
+                worker.send(f"release {id}")
+                pending.remove(id)
+                granted_at = time.monotonic()
+    expect_all(worker, "released", ids)
+
+
+@batching
+def test_more_waiters_than_descriptors_all_get_their_lock(cluster, start, name):
+    ids = [f"c{i}" for i in range(300)]
+    # Plaintext uses HTTP/1.1, so each waiter needs a connection.
+    with cluster.development_server():
+        worker = connected(start(ttl=LONG_TTL, servers=["dev-proxy"], TLS_CA=None, TOKEN_FILE=None), name)
+        resource.prlimit(worker.process.pid, resource.RLIMIT_NOFILE, (128, 128))
+        worker.acquire("holder", name)
+        burst(worker, (f"acquire {id} {name} exclusive forever" for id in ids))
+        # The waiters use up the descriptors meanwhile.
+        time.sleep(2)
+        worker.release("holder")
+        # After 10 s, the long polls end and give up their connections, which could hide a stall.
+        take_turns(worker, ids, timeout=8)
+
+
+@dataclass
+class Tenant:
+    token_file: str
+    namespaces: list
+
+
+@pytest.fixture
+def tenant(cluster, name):
+    """A principal with three namespaces in one cell. It and each of them may make 100 writes per second."""
+    prefix = name.split("/")[2]
+    candidates = (f"{prefix}-{i}" for i in range(100))
+    namespaces = list(itertools.islice((it for it in candidates if zlib.crc32(it.encode()) % 2 == 0), 3))
+    token_file = f"{prefix}.token"
+    digest = cluster.run(f"token create {token_file}")
+    lines = [f'principals."token:{prefix}".tokens = ["{digest}"]']
+    lines += (f'namespaces."{it}" = {{ lock = ["token:{prefix}"], max_writes_per_second = 100 }}' for it in namespaces)
+    with cluster.amended_policy("\n".join(lines)):
+        yield Tenant(token_file, namespaces)
+
+
+def paced_rounds():
+    """Yields at most four rounds per second. With 20 acquires per round, a namespace uses 80% of its rate."""
+    for round in range(20):
+        ends_at = time.monotonic() + 0.25
+        yield round
+        time.sleep(max(0, ends_at - time.monotonic()))
+
+
+def expect_no_refusal(worker):
+    assert "max_writes_per_second" not in worker.log.read_text(), "a quota has refused a call"
+
+
+@batching
+def test_waiters_of_one_client_stay_within_the_rate_of_their_principal(start, tenant):
+    worker = start(ttl=LONG_TTL, TOKEN_FILE=tenant.token_file)
+    for round in paced_rounds():
+        calls = {f"{it}-{round}-{i}": f"/ls/{it}/{i % 2}" for it in tenant.namespaces for i in range(20)}
+        burst(worker, (f"acquire {id} {lock} exclusive forever" for id, lock in calls.items()))
+        take_turns(worker, calls)
+        expect_no_refusal(worker)
 
 
 @batching

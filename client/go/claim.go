@@ -61,11 +61,17 @@ func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
 	}
 	s.mu.Lock()
 	c.changes = s.changes
+	isContended := s.pending[r.name] > 0
+	s.pending[r.name]++
 	s.mu.Unlock()
+	defer s.endPending(r.name)
 	c.requestID = s.lastRequestID.Add(1)
 	r.body["request_id"] = c.requestID
 	r.id = c.requestID
-	r.batcher = s.acquires
+	// A contended acquire that can wait is sent alone. In a batch, it would need a second request.
+	if !isContended || !r.isLongPoll {
+		r.batcher = s.acquires
+	}
 	// A batch is always answered, so only a call that is sent alone needs the window to find out that it has arrived.
 	var handOver sync.Once
 	r.onSend = func() { handOver.Do(func() { s.window.onSend(c.requestID) }) }
@@ -76,6 +82,15 @@ func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
 	r.onQueued = onArrival
 	defer onArrival()
 	return poll(ctx, s.call, r)
+}
+
+func (s *session) endPending(name string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.pending[name]--
+	if s.pending[name] == 0 {
+		delete(s.pending, name)
+	}
 }
 
 // add registers the lock for the session's notifications, unless it has already ended.

@@ -43,6 +43,8 @@ type session struct {
 	// changes is the latest change counter. The cluster increments it when it revokes a lock or asks for its release.
 	changes uint64
 	locks   map[uint64]*claim
+	// pending counts the acquires of each name that have no outcome yet.
+	pending map[string]int
 }
 
 // openSession completes and sends r, whose name is the namespace.
@@ -75,6 +77,7 @@ func (c *Client) openSession(ctx context.Context, r *request) (*session, error) 
 		renewed:   make(chan struct{}, 1),
 		usedAt:    time.Now(),
 		locks:     map[uint64]*claim{},
+		pending:   map[string]int{},
 	}
 	s.releasing, s.endReleasing = context.WithCancel(c.open)
 	s.window = newWindow(s.barrier)

@@ -72,10 +72,10 @@ export class LockRequest {
   readonly name: string;
   readonly namespace: string;
   readonly options: LockOptions;
+  readonly isTry: boolean;
   /** The rest of the grace period that made the acquire fail, or 0. */
   graceLeftMs = 0;
   readonly #startedAtMs = performance.now();
-  readonly #isTry: boolean;
   readonly #waitUntilMs: number;
   readonly #fields: object;
   /** The latest refusal for a quota, unless the acquire was accepted since. */
@@ -102,8 +102,8 @@ export class LockRequest {
     if (maxHoldMs !== 0) checkRange("maxHoldMs", maxHoldMs, 1_000, 30 * DAY_MS);
     checkRange("lockDelayMs", lockDelayMs, 0, 60_000);
 
-    this.#isTry = !wait || timeoutMs === 0;
-    const waitMs = this.#isTry ? 0 : (timeoutMs ?? Infinity);
+    this.isTry = !wait || timeoutMs === 0;
+    const waitMs = this.isTry ? 0 : (timeoutMs ?? Infinity);
     this.#waitUntilMs = this.#startedAtMs + waitMs;
     this.#fields = {
       name,
@@ -117,7 +117,7 @@ export class LockRequest {
   /** Returns the time left until the acquire gives up on the cluster. It can grow when the acquire is sent. */
   limitMs(callTimeoutMs: number): number {
     const verdictDueAtMs = Math.max(this.#waitUntilMs, this.#firstSentAtMs ?? 0) + VERDICT_WAIT_MS;
-    const untilMs = this.#isTry
+    const untilMs = this.isTry
       ? this.#startedAtMs + (this.options.timeoutMs || callTimeoutMs)
       : Math.min(verdictDueAtMs, this.#waitUntilMs + OVERTIME_MS_MAX);
     return Math.max(0, Math.ceil(untilMs - performance.now()));
@@ -129,7 +129,7 @@ export class LockRequest {
 
   /** Whether this is a try that a quota has refused, and that certainly left nothing to cancel. */
   get isRefusedTry(): boolean {
-    return this.#isTry && this.#overQuota !== undefined && !this.#isInDoubt;
+    return this.isTry && this.#overQuota !== undefined && !this.#isInDoubt;
   }
 
   /** Returns the error for an acquire that got no verdict on its lock. */
@@ -182,7 +182,7 @@ export class LockRequest {
   }
 
   #waitMs(): number {
-    if (this.#isTry) return 0;
+    if (this.isTry) return 0;
     return Math.min(Math.max(Math.ceil(this.#waitUntilMs - performance.now()), 1), DAY_MS);
   }
 }

@@ -56,6 +56,8 @@ export class Session {
   /** The acquires that wait for the open. A shared promise would retain abandoned ones throughout an outage. */
   readonly #openWaiters = new Set<OpenWaiter>();
   readonly #claims = new Set<Claim>();
+  /** The number of acquires of each name that have no outcome yet. */
+  readonly #pending = new Map<string, number>();
   readonly #transit = new Gate(TRANSIT_MAX, TRANSIT_MS);
   readonly #acquires: Batcher;
   readonly #releases: Batcher;
@@ -101,10 +103,14 @@ export class Session {
   async acquire(request: LockRequest, caller: Scope, onRetry?: () => void): Promise<Hold | Miss> {
     const claim: Claim = { request, requestId: 0, changeCounter: this.#changeCounter };
     this.#claims.add(claim);
+    const isContended = this.#pending.has(request.name);
+    this.#countPending(request.name, 1);
+    // A contended acquire that can wait is sent alone. In a batch, it would need a second request.
+    const batcher = isContended && !request.isTry ? undefined : this.#acquires;
     const scope = new Scope(caller, this.#life);
     try {
       const deadline = this.#deadline ?? (await this.#awaitOpen(request, scope));
-      const { body, sentAt } = await this.#send(claim, scope, { onRetry, batcher: this.#acquires });
+      const { body, sentAt } = await this.#send(claim, scope, { onRetry, batcher });
       if (!body.grant) return missOf(body.outcome);
       if (deadline.hasPassed) this.end(NOT_RENEWED);
       scope.throwIfAborted();
@@ -122,6 +128,7 @@ export class Session {
       throw error;
     } finally {
       scope.close();
+      this.#countPending(request.name, -1);
       if (!claim.hold) this.#forget(claim);
     }
   }
@@ -191,6 +198,12 @@ export class Session {
         reject(reason);
       });
     });
+  }
+
+  #countPending(name: string, change: number): void {
+    const count = (this.#pending.get(name) ?? 0) + change;
+    if (count > 0) this.#pending.set(name, count);
+    else this.#pending.delete(name);
   }
 
   /** Paces a burst, and numbers each request as it is first sent, so that few overtake each other. */

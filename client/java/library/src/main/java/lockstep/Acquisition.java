@@ -142,7 +142,11 @@ final class Acquisition {
             session.awaitReady(limit, this::onOverQuota);
             limit = wait.nextLimit();
             Call call = session.call(Method.ACQUIRE, limit).with("request_id", claim.id());
-            Reply grant = poll(call.batchedBy(session.acquires).reportingTo(outage));
+            // A contended acquire that can wait is sent alone. In a batch, it would need a second request.
+            if (!claim.isContended() || wait.until().hasPassed()) {
+                call.batchedBy(session.acquires);
+            }
+            Reply grant = poll(call.reportingTo(outage));
             return grant == null ? null : session.hold(claim, request, grant);
         } catch (LockstepException error) {
             if (!session.onError(error)) {

@@ -352,13 +352,13 @@ public final class LockstepClient implements AutoCloseable {
             checkOpen();
             List<Session> candidates = sessions.computeIfAbsent(namespace, absent -> new ArrayList<>());
             for (Session session : candidates) {
-                Session.Claim claim = session.claim();
+                Session.Claim claim = session.claim(name);
                 if (claim != null) {
                     return claim;
                 }
             }
             var session = new Session(this, namespace, false);
-            Session.Claim claim = session.claim();
+            Session.Claim claim = session.claim(name);
             Background.POOL.execute(session);
             candidates.add(session);
             return claim;

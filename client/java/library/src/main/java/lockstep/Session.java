@@ -26,8 +26,13 @@ final class Session implements Runnable {
     /** Below the cluster's limit of 1,024 holds and waits per session. */
     private static final int CLAIMS_MAX = 1_000;
 
-    /** An acquire, with the session's change counter from before it was sent. */
-    record Claim(Session session, long id, long changes) {}
+    /**
+     * An acquire.
+     *
+     * @param changes the session's change counter from before it was sent
+     * @param isContended whether the session already had a pending acquire of the same name
+     */
+    record Claim(Session session, long id, String name, long changes, boolean isContended) {}
 
     final LockstepClient client;
     final Batcher acquires;
@@ -44,6 +49,7 @@ final class Session implements Runnable {
     private final Mutex mutex = new Mutex();
     private final Condition changed = mutex.newCondition();
     private final Set<Long> pendingIds = new HashSet<>();
+    private final Map<String, Integer> pendingCountsByName = new HashMap<>();
     private final Set<SessionHold> holds = new HashSet<>();
     private String handle;
     private Validity validity;
@@ -82,8 +88,8 @@ final class Session implements Runnable {
     }
 
     /** Starts an acquire, or returns null if the session is private, full or over. Pass it to {@link #forget}. */
-    Claim claim() {
-        return mutex.get(() -> isPrivate || isOver() || claims.get() >= CLAIMS_MAX ? null : nextClaim());
+    Claim claim(String name) {
+        return mutex.get(() -> isPrivate || isOver() || claims.get() >= CLAIMS_MAX ? null : nextClaim(name));
     }
 
     /** Like {@link #claim}, for the owner of a private session. Throws if the session is over. */
@@ -92,14 +98,24 @@ final class Session implements Runnable {
             if (isOver()) {
                 throw openFailure == null ? new LockLostException(name, "its session ended") : openFailure;
             }
-            return nextClaim();
+            return nextClaim(name);
         });
     }
 
-    private Claim nextClaim() {
+    private Claim nextClaim(String name) {
         claims.incrementAndGet();
         pendingIds.add(++lastId);
-        return new Claim(this, lastId, changes);
+        boolean isContended = pendingCountsByName.merge(name, 1, Integer::sum) > 1;
+        return new Claim(this, lastId, name, changes, isContended);
+    }
+
+    /** Returns whether the claim was still pending. */
+    private boolean endPending(Claim claim) {
+        boolean wasPending = pendingIds.remove(claim.id());
+        if (wasPending) {
+            pendingCountsByName.compute(claim.name(), (name, count) -> count > 1 ? count - 1 : null);
+        }
+        return wasPending;
     }
 
     /**
@@ -139,7 +155,7 @@ final class Session implements Runnable {
                 return null;
             }
             var hold = new SessionHold(claim, request, grant, validity);
-            pendingIds.remove(claim.id());
+            endPending(claim);
             holds.add(hold);
             return hold.newHandle();
         });
@@ -147,7 +163,7 @@ final class Session implements Runnable {
 
     /** Ends an acquire, unless it has a hold. If it may hold or await the lock, it is cancelled in the background. */
     void forget(Claim claim, boolean needsCancel) {
-        if (!mutex.get(() -> pendingIds.remove(claim.id()))) {
+        if (!mutex.get(() -> endPending(claim))) {
             return;
         }
         if (needsCancel) {
