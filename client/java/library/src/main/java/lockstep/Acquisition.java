@@ -194,7 +194,7 @@ final class Acquisition {
             graceLeftMs = reply.has("grace_left_ms") ? reply.number("grace_left_ms") : 0;
             return reply.text("outcome").equals("OUTCOME_GRANTED") ? reply.object("grant") : null;
         } catch (LockstepException error) {
-            if (error.reason().matches("LOST|STALE_REQUEST")) {
+            if (error.hasReason(Reason.LOST, Reason.STALE_REQUEST)) {
                 return null;
             }
             throw error;

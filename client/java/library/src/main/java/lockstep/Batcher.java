@@ -316,7 +316,7 @@ final class Batcher {
 
     /** The proxy backs off and repeats a single call after these refusals, but returns them in a batch. */
     private static Result toResult(int proxyIndex, Connection connection, Reply reply) {
-        if (reply.isProxyError() && reply.text("reason").matches("OVERLOADED|MOVING")) {
+        if (reply.hasReason(Reason.OVERLOADED, Reason.MOVING)) {
             return new Returned(false, reply.retryAfterMs());
         }
         return new Answered(proxyIndex, connection, reply);

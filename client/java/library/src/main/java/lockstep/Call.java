@@ -330,7 +330,7 @@ final class Call implements AutoCloseable {
     private void onErrorReply(Proxy proxy, Connection connection, Reply reply) {
         LockstepException error = reply.error();
         // The cluster may have denied a replaced certificate, which the open connections still present.
-        boolean wasOutdated = error.reason().equals("UNAUTHENTICATED") && proxy.pool.retireOutdated(connection);
+        boolean wasOutdated = error.hasReason(Reason.UNAUTHENTICATED) && proxy.pool.retireOutdated(connection);
         if (exchange != null && reply.suggestsAnotherProxy()) {
             proxy.recovery.onUnavailable(takeExchange());
         }
@@ -385,12 +385,12 @@ final class Call implements AutoCloseable {
         rejections = diagnosis == null ? 0 : rejections + 1;
         if (rejections >= transport.proxies.size() && !isPersistent && !transport.mayTlsBeRotating(proxy)) {
             String detail = cause == null ? "" : " (" + cause.getMessage() + ")";
-            throw new LockstepException("TLS", proxy.url + " " + diagnosis + detail, cause);
+            throw new LockstepException(Reason.TLS, proxy.url + " " + diagnosis + detail, cause);
         }
     }
 
     private void failOver(Proxy proxy, LockstepException failure, long delayMs) {
-        overQuota = failure.reason().equals("QUOTA_EXCEEDED") ? failure : null;
+        overQuota = failure.hasReason(Reason.QUOTA_EXCEEDED) ? failure : null;
         if (overQuota == null) {
             proxyIndex = (proxyIndex + 1) % transport.proxies.size();
         } else {

@@ -79,7 +79,7 @@ final class LeaseState extends HoldState {
         try {
             return call.with("name", name).with("key", key).with("ttl_ms", ttl.toMillis()).send().object("grant");
         } catch (LockstepException error) {
-            if (error.reason().matches("LOST|STALE_TOKEN")) {
+            if (error.hasReason(Reason.LOST, Reason.STALE_TOKEN)) {
                 throw new LockLostException(name, "the lease has ended, or its key is wrong");
             }
             throw error;

@@ -9,7 +9,7 @@ public final class LockBusyException extends LockstepException {
     private final transient List<Holder> holders;
 
     LockBusyException(String message, List<Holder> holders) {
-        super("BUSY", message, null);
+        super(Reason.BUSY, message, null);
         this.holders = holders;
     }
 

@@ -5,6 +5,6 @@ public final class LockLostException extends LockstepException {
     private static final long serialVersionUID = 1;
 
     LockLostException(String name, String why) {
-        super("LOST", name + " is no longer held: " + why, null);
+        super(Reason.LOST, name + " is no longer held: " + why, null);
     }
 }

@@ -248,7 +248,7 @@ public final class LockstepClient implements AutoCloseable {
                 .with("token", token).with("session_id", Arguments.text("a session id", session, 0, 128)).send();
             return new TokenInfo(reply.flag("current"), reply.number("latest_token"), reply.number("fence_floor"));
         } catch (LockstepException error) {
-            throw error.reason().equals("INVALID") ? new IllegalArgumentException(error.getMessage(), error) : error;
+            throw error.hasReason(Reason.INVALID) ? new IllegalArgumentException(error.getMessage(), error) : error;
         }
     }
 

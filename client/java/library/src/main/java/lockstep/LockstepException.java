@@ -6,10 +6,22 @@ public class LockstepException extends RuntimeException {
 
     /** The stable name of the failure. */
     private final String reason;
+    /** The same, for the library's decisions. */
+    private final Reason kind;
 
+    LockstepException(Reason reason, String message, Throwable cause) {
+        this(reason.name(), message, cause);
+    }
+
+    /** Keeps a reason of the proxy's, even one that this library does not know. */
     LockstepException(String reason, String message, Throwable cause) {
         super(message, cause);
         this.reason = reason;
+        this.kind = Reason.parse(reason);
+    }
+
+    boolean hasReason(Reason... reasons) {
+        return kind.isOneOf(reasons);
     }
 
     /**

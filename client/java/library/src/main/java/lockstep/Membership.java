@@ -238,7 +238,7 @@ final class Membership {
 
     private static boolean isTemporary(Throwable failure) {
         return failure instanceof LockstepException error
-            && !error.reason().matches("DENIED|UNAUTHENTICATED|INVALID|UNSUPPORTED|TLS");
+            && !error.hasReason(Reason.DENIED, Reason.UNAUTHENTICATED, Reason.INVALID, Reason.UNSUPPORTED, Reason.TLS);
     }
 
     private void warn(String message) {

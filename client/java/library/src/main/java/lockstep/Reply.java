@@ -33,9 +33,14 @@ record Reply(int status, String raw, JsonObject body, Validity sent) {
         return has("reason") && has("detail") && text("reason").matches("[A-Z_]+");
     }
 
+    /** Whether this is a proxy's error with one of these reasons. */
+    boolean hasReason(Reason... reasons) {
+        return isProxyError() && Reason.parse(text("reason")).isOneOf(reasons);
+    }
+
     /** Whether this is how a proxy's TLS port answers plaintext. */
     boolean demandsTls() {
-        return isProxyError() && text("reason").equals("TLS_REQUIRED");
+        return hasReason(Reason.TLS_REQUIRED);
     }
 
     boolean isRetryable() {
@@ -44,12 +49,12 @@ record Reply(int status, String raw, JsonObject body, Validity sent) {
 
     /** For a failure: whether another proxy may do better. */
     boolean suggestsAnotherProxy() {
-        return !isProxyError() || text("reason").matches("PROTOCOL|NO_QUORUM|SHUTTING_DOWN");
+        return !isProxyError() || hasReason(Reason.PROTOCOL, Reason.NO_QUORUM, Reason.SHUTTING_DOWN);
     }
 
     /** For a failure: whether its request may still have been executed. */
     boolean mayHaveExecuted() {
-        return !isProxyError() || text("reason").matches("PROTOCOL|OUTCOME_UNKNOWN");
+        return !isProxyError() || hasReason(Reason.PROTOCOL, Reason.OUTCOME_UNKNOWN);
     }
 
     long retryAfterMs() {
@@ -58,7 +63,8 @@ record Reply(int status, String raw, JsonObject body, Validity sent) {
 
     LockstepException error() {
         if (!isProxyError()) {
-            return new LockstepException("PROTOCOL", "HTTP status " + status + ", not from a Lockstep proxy", null);
+            String message = "HTTP status " + status + ", not from a Lockstep proxy";
+            return new LockstepException(Reason.PROTOCOL, message, null);
         }
         String advice = status != 401 ? "" : "; set LOCKSTEP_TOKEN_FILE or LOCKSTEP_AUTH_TOKEN to a token that "
             + "the cluster's policy lists, or else LOCKSTEP_TLS_CERT to such a certificate";

@@ -196,7 +196,7 @@ final class Session implements Runnable {
 
     /** Ends the session if a call's error says that the cluster no longer has it. Returns whether it says so. */
     boolean onError(LockstepException error) {
-        if (!error.reason().matches("SESSION_(EXPIRED|UNKNOWN|MOVED)")) {
+        if (!error.hasReason(Reason.SESSION_EXPIRED, Reason.SESSION_UNKNOWN, Reason.SESSION_MOVED)) {
             return false;
         }
         if (!isOver()) {

@@ -77,7 +77,7 @@ final class SessionHold extends HoldState {
                 correctMaxHold(reply.object("grant").validity());
             }
         } catch (LockstepException error) {
-            if (!error.reason().matches("LOST|STALE_REQUEST")) {
+            if (!error.hasReason(Reason.LOST, Reason.STALE_REQUEST)) {
                 throw error;
             }
             lose(ENDED);

@@ -8,7 +8,7 @@ public final class UnavailableException extends LockstepException {
     private static final long serialVersionUID = 1;
 
     UnavailableException(String message, Throwable cause) {
-        super("UNAVAILABLE", message, cause);
+        super(Reason.UNAVAILABLE, message, cause);
     }
 
     static UnavailableException overQuota(LockstepException refusal) {
