@@ -1,4 +1,4 @@
-//! Compares the client's CPU time per acquire and release with that of two bare HTTP calls: `npm run bench`.
+// Compares the client's CPU time per acquire and release with that of two bare HTTP calls: `npm run bench`.
 
 import assert from "node:assert/strict";
 import { mkdtempSync, readFileSync, rmSync } from "node:fs";

@@ -1,4 +1,4 @@
-//! The cancels and releases that failed acquires have left running in the background.
+// The cancels and releases that failed acquires have left running in the background.
 
 import { CLEANUP_WAIT_MS, keepProcessAlive, waitAtMost } from "./time.js";
 

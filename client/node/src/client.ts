@@ -1,4 +1,4 @@
-//! The entry point of the API, and the loop that makes an acquire outlast sessions and lease keys.
+// The entry point of the API, and the loop that makes an acquire outlast sessions and lease keys.
 
 import { AsyncResource } from "node:async_hooks";
 import { detach } from "./context.js";

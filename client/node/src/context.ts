@@ -1,7 +1,7 @@
-//! Keeps the client's work out of its callers' `AsyncLocalStorage` contexts.
-//!
-//! Timers, sockets and promises inherit the context in which they are created, and keep it alive. Sessions and
-//! connections outlast the request that first needs them, so each path from the API to them goes through `detach`.
+// Keeps the client's work out of its callers' `AsyncLocalStorage` contexts.
+//
+// Timers, sockets and promises inherit the context in which they are created, and keep it alive. Sessions and
+// connections outlast the request that first needs them, so each path from the API to them goes through `detach`.
 
 import { AsyncResource } from "node:async_hooks";
 

@@ -1,6 +1,6 @@
-//! The token and the TLS files, which may be replaced while the client runs.
-//!
-//! Errors name a file by its setting and never quote its path, because that may be a misplaced secret.
+// The token and the TLS files, which may be replaced while the client runs.
+//
+// Errors name a file by its setting and never quote its path, because that may be a misplaced secret.
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
 import { readFileSync } from "node:fs";

@@ -1,6 +1,6 @@
-//! The errors of the public API, and the argument checks that throw them.
-//!
-//! Each error states its name, because a bundler may rename its class.
+// The errors of the public API, and the argument checks that throw them.
+//
+// Each error states its name, because a bundler may rename its class.
 
 import { inspect } from "node:util";
 import type { Holder } from "./holders.js";

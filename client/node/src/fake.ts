@@ -1,4 +1,4 @@
-//! A client for unit tests. Only its transport is fake, so arguments, errors and signals behave as in production.
+// A client for unit tests. Only its transport is fake, so arguments, errors and signals behave as in production.
 
 import { Client, type InternalOptions, TRANSPORT } from "./client.js";
 import { FakeTransport } from "./fake/transport.js";

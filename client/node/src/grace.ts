@@ -1,4 +1,4 @@
-//! Explains tries that fail after a restore. Their callers would assume that another process does the work.
+// Explains tries that fail after a restore. Their callers would assume that another process does the work.
 
 import { LockBusyError } from "./errors.js";
 import type { Log } from "./log.js";

@@ -1,4 +1,4 @@
-//! The results of reads.
+// The results of reads.
 
 import type { HolderRow } from "./protocol.js";
 

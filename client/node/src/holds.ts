@@ -1,6 +1,6 @@
-//! The locks that a client holds, and the warnings about their misuse.
-//!
-//! Leases are not listed, because any process that has the key may have released them.
+// The locks that a client holds, and the warnings about their misuse.
+//
+// Leases are not listed, because any process that has the key may have released them.
 
 import { OWN_HOLD } from "./errors.js";
 import type { Hold, Lock } from "./lock.js";

@@ -1,4 +1,4 @@
-//! Leases: locks that last for a fixed time and are identified by a secret key, without a session.
+// Leases: locks that last for a fixed time and are identified by a secret key, without a session.
 
 import { randomUUID } from "node:crypto";
 import { checkRange, hasCode, InvalidArgumentError, LockLostError } from "./errors.js";

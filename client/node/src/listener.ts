@@ -1,4 +1,4 @@
-//! The events from which an application derives its metrics.
+// The events from which an application derives its metrics.
 
 import { describeError, invalid, LockBusyError, type LockLostError, type LockstepError } from "./errors.js";
 import type { Log } from "./log.js";

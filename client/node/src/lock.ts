@@ -1,4 +1,4 @@
-//! A granted lock. Every read checks the deadlines itself, because timers do not fire in a blocked event loop.
+// A granted lock. Every read checks the deadlines itself, because timers do not fire in a blocked event loop.
 
 import { detach } from "./context.js";
 import { LockLostError, UnavailableError } from "./errors.js";

@@ -1,4 +1,4 @@
-//! Several locks that are acquired and released together.
+// Several locks that are acquired and released together.
 
 import { invalid, type LockLostError } from "./errors.js";
 import type { Hold, Lock } from "./lock.js";

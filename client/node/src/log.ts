@@ -1,4 +1,4 @@
-//! The client's warnings. Their number does not grow with the number of locks or waiters.
+// The client's warnings. Their number does not grow with the number of locks or waiters.
 
 import type { Logger } from "./settings.js";
 

@@ -1,4 +1,4 @@
-//! Lock names.
+// Lock names.
 
 import { checkText, checkUnicode, invalid } from "./errors.js";
 

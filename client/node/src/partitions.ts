@@ -1,4 +1,4 @@
-//! A worker of a pool that divides partitions: its arguments, and the loop that joins again.
+// A worker of a pool that divides partitions: its arguments, and the loop that joins again.
 
 import { checkText, checkUnicode } from "./errors.js";
 import { Membership, type Worker } from "./partitions/membership.js";

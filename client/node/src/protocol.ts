@@ -1,6 +1,6 @@
-//! The parts of the proxy's replies that the client reads. See server/proxy/proto/lockstep/v1/lockstep.proto.
-//!
-//! 64-bit integers are decimal strings, and bytes are base64.
+// The parts of the proxy's replies that the client reads. See server/proxy/proto/lockstep/v1/lockstep.proto.
+//
+// 64-bit integers are decimal strings, and bytes are base64.
 
 import { after, type Instant } from "./time.js";
 

@@ -1,4 +1,4 @@
-//! An acquire's options, and the long poll that sessions and leases share.
+// An acquire's options, and the long poll that sessions and leases share.
 
 import { checkKeys, checkRange, checkText, checkUnicode, invalid } from "./errors.js";
 import { parseName } from "./name.js";

@@ -1,4 +1,4 @@
-//! Cancellation.
+// Cancellation.
 
 import { setMaxListeners } from "node:events";
 

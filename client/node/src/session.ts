@@ -1,6 +1,6 @@
-//! A session, which keeps a client's locks in one namespace alive.
-//!
-//! It follows the rules in docs/guide/proxy.md. An ended session is never revived: its waiters start over in a new one.
+// A session, which keeps a client's locks in one namespace alive.
+//
+// It follows the rules in docs/guide/proxy.md. An ended session is never revived: its waiters start over in a new one.
 
 import { hasCode } from "./errors.js";
 import { Hold } from "./lock.js";

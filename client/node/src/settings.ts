@@ -1,6 +1,6 @@
-//! The client's options, checked and combined with the environment.
-//!
-//! Errors name an address by its setting and never quote it, because it may be a misplaced secret.
+// The client's options, checked and combined with the environment.
+//
+// Errors name an address by its setting and never quote it, because it may be a misplaced secret.
 
 import { hostname } from "node:os";
 import { Credentials } from "./credentials.js";

@@ -1,7 +1,7 @@
-//! The default logger, which does not wait for the reader of stderr.
-//!
-//! `console` blocks the event loop on a stopped terminal, and on a full pipe that a child process has inherited. On
-//! any other full pipe, it keeps the process from exiting. A write in the thread pool would do the latter too.
+// The default logger, which does not wait for the reader of stderr.
+//
+// `console` blocks the event loop on a stopped terminal, and on a full pipe that a child process has inherited. On
+// any other full pipe, it keeps the process from exiting. A write in the thread pool would do the latter too.
 
 import { closeSync, constants, fstatSync, openSync, writeSync } from "node:fs";
 import { isatty } from "node:tty";

@@ -1,6 +1,6 @@
-//! Deadlines and pacing.
-//!
-//! No timer or socket of this package keeps the process alive, except the timer of `keepProcessAlive`.
+// Deadlines and pacing.
+//
+// No timer or socket of this package keeps the process alive, except the timer of `keepProcessAlive`.
 
 import { type Scope, TIMER_MS_MAX } from "./scope.js";
 

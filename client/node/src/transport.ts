@@ -1,4 +1,4 @@
-//! Calls to the proxies, with retries and failover. Every request of the API is safe to repeat.
+// Calls to the proxies, with retries and failover. Every request of the API is safe to repeat.
 
 import { Cleanups } from "./cleanups.js";
 import { UnavailableError } from "./errors.js";

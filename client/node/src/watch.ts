@@ -1,4 +1,4 @@
-//! Following the holds of a lock or a subtree.
+// Following the holds of a lock or a subtree.
 
 import { type Holder, toHolder } from "./holders.js";
 import type { ChangeRow, HoldId } from "./protocol.js";

@@ -1,4 +1,4 @@
-//! The descriptions of failed attempts.
+// The descriptions of failed attempts.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";

@@ -1,4 +1,4 @@
-//! An HTTP/1.1 load balancer with faults.
+// An HTTP/1.1 load balancer with faults.
 
 import { once } from "node:events";
 import { createServer, request } from "node:http";

@@ -1,4 +1,4 @@
-//! The API against a real server. The conformance suite covers faults of proxies and nodes.
+// The API against a real server. The conformance suite covers faults of proxies and nodes.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";

@@ -1,4 +1,4 @@
-//! A node with TLS, a policy and an embedded proxy.
+// A node with TLS, a policy and an embedded proxy.
 
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";

@@ -1,4 +1,4 @@
-//! `FakeClient`. The tests in the loop also run against a real server, which keeps the two alike.
+// `FakeClient`. The tests in the loop also run against a real server, which keeps the two alike.
 
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";

@@ -1,4 +1,4 @@
-//! Runs the garbage collector without a flag on the command line.
+// Runs the garbage collector without a flag on the command line.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { setFlagsFromString } from "node:v8";

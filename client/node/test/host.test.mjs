@@ -1,4 +1,4 @@
-//! The client's effects on its process: async contexts, timers and logs.
+// The client's effects on its process: async contexts, timers and logs.
 
 import assert from "node:assert/strict";
 import { AsyncLocalStorage, createHook } from "node:async_hooks";

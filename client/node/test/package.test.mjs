@@ -1,4 +1,4 @@
-//! Installs the tarball in an empty project, and runs the README's examples and other programs there.
+// Installs the tarball in an empty project, and runs the README's examples and other programs there.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";

@@ -1,4 +1,4 @@
-//! Partitions against real servers. The conformance suite covers mixed pools, and faults of proxies and nodes.
+// Partitions against real servers. The conformance suite covers mixed pools, and faults of proxies and nodes.
 
 import assert from "node:assert/strict";
 import { getEventListeners, once } from "node:events";

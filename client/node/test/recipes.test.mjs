@@ -1,4 +1,4 @@
-//! Runs the JavaScript of docs/guide/recipes.md.
+// Runs the JavaScript of docs/guide/recipes.md.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";

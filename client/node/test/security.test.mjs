@@ -1,4 +1,4 @@
-//! TLS and tokens against a real, secured node: bursts, rotations and wrong settings.
+// TLS and tokens against a real, secured node: bursts, rotations and wrong settings.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";

@@ -1,4 +1,4 @@
-//! The conformance worker: runs commands from stdin through the public API. See client/conformance.
+// The conformance worker: runs commands from stdin through the public API. See client/conformance.
 
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";

@@ -1,4 +1,4 @@
-//! Answers the calls of a `FakeClient` from memory. Its sessions never expire.
+// Answers the calls of a `FakeClient` from memory. Its sessions never expire.
 
 import { LockstepError } from "../errors.js";
 import type { Grant, HolderRow, Method, Replies } from "../protocol.js";

@@ -1,4 +1,4 @@
-//! Routing a key to its partition, and to that partition's owner.
+// Routing a key to its partition, and to that partition's owner.
 
 import { checkUnicode, invalid } from "../errors.js";
 import type { Holder } from "../holders.js";

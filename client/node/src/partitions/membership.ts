@@ -1,6 +1,6 @@
-//! One stay of a worker in its pool, with one watch and one private session.
-//!
-//! `members` is never released. Closing the session ends it atomically with any slot or wait that is still in flight.
+// One stay of a worker in its pool, with one watch and one private session.
+//
+// `members` is never released. Closing the session ends it atomically with any slot or wait that is still in flight.
 
 import { describeError, hasCode } from "../errors.js";
 import type { Holder } from "../holders.js";

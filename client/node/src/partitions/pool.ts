@@ -1,4 +1,4 @@
-//! A pool's locks, its workers and their quotas. All Lockstep libraries must agree on these rules.
+// A pool's locks, its workers and their quotas. All Lockstep libraries must agree on these rules.
 
 import { checkRange, invalid } from "../errors.js";
 import type { Holder } from "../holders.js";

@@ -1,4 +1,4 @@
-//! The application's work on a worker's partitions, and its restarts.
+// The application's work on a worker's partitions, and its restarts.
 
 import { describeError } from "../errors.js";
 import type { Hold, Lock } from "../lock.js";

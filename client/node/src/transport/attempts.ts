@@ -1,4 +1,4 @@
-//! Decides whether and when to repeat a call, and explains its failures.
+// Decides whether and when to repeat a call, and explains its failures.
 
 import { InvalidArgumentError, LockstepError, PermissionDeniedError } from "../errors.js";
 import { type Problem, SESSION_ENDED } from "../protocol.js";

@@ -1,7 +1,7 @@
-//! Lets the concurrent acquires, or releases, of one session share a request. See docs/design/http-clients.md.
-//!
-//! Each call keeps its own `Exchange`, which gets its result as if it were a response. A batch collects the calls of
-//! one turn of the event loop, and those that arrive while it waits for a connection.
+// Lets the concurrent acquires, or releases, of one session share a request. See docs/design/http-clients.md.
+//
+// Each call keeps its own `Exchange`, which gets its result as if it were a response. A batch collects the calls of
+// one turn of the event loop, and those that arrive while it waits for a connection.
 
 import { setImmediate } from "node:timers";
 import { METHODS, type Replies } from "../protocol.js";

@@ -1,6 +1,6 @@
-//! Chooses the address that gets requests. Every address of every proxy is a candidate.
-//!
-//! A lookup shares the thread pool with the application, so a request waits for one only if no address is known.
+// Chooses the address that gets requests. Every address of every proxy is a candidate.
+//
+// A lookup shares the thread pool with the application, so a request waits for one only if no address is known.
 
 import { ADDRCONFIG, promises as dns } from "node:dns";
 import { isIP } from "node:net";

@@ -1,4 +1,4 @@
-//! One connection: HTTP/2 if TLS negotiates it, and otherwise HTTP/1.1.
+// One connection: HTTP/2 if TLS negotiates it, and otherwise HTTP/1.1.
 
 import * as http from "node:http";
 import * as http2 from "node:http2";

@@ -1,7 +1,7 @@
-//! Opens one connection. A dial belongs to its pool, so the timeout of a call never discards a handshake.
-//!
-//! A dial opens sockets until one connects, and closes the others. A balancer may route each to another host, whereas
-//! the kernel's retransmissions all go to the same one. See docs/design/http-clients.md.
+// Opens one connection. A dial belongs to its pool, so the timeout of a call never discards a handshake.
+//
+// A dial opens sockets until one connects, and closes the others. A balancer may route each to another host, whereas
+// the kernel's retransmissions all go to the same one. See docs/design/http-clients.md.
 
 import * as net from "node:net";
 import * as tls from "node:tls";

@@ -1,4 +1,4 @@
-//! One HTTP request and its response, on either version of HTTP.
+// One HTTP request and its response, on either version of HTTP.
 
 import { detach } from "../context.js";
 

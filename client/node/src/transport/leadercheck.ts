@@ -1,6 +1,6 @@
-//! Tells a proxy that is silent because it reaches no leader from one that is frozen or draining.
-//!
-//! The check only logs. It delays no call, and moves none to another proxy.
+// Tells a proxy that is silent because it reaches no leader from one that is frozen or draining.
+//
+// The check only logs. It delays no call, and moves none to another proxy.
 
 import type { Log } from "../log.js";
 import type { Settings } from "../settings.js";

@@ -1,4 +1,4 @@
-//! Tells a dead path or a frozen proxy from a proxy that has nothing to report yet.
+// Tells a dead path or a frozen proxy from a proxy that has nothing to report yet.
 
 export class Liveness {
   readonly #sendProbe: () => void;

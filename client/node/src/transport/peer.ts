@@ -1,7 +1,7 @@
-//! One address of a proxy: its two pools, and the clock of their timeouts.
-//!
-//! Timeouts count ticks. However long the event loop is blocked, that counts as two ticks at most, and sockets are read
-//! before the next. A busy or throttled process therefore does not blame the proxy.
+// One address of a proxy: its two pools, and the clock of their timeouts.
+//
+// Timeouts count ticks. However long the event loop is blocked, that counts as two ticks at most, and sockets are read
+// before the next. A busy or throttled process therefore does not blame the proxy.
 
 import type { SecureContext } from "node:tls";
 import type { Settings } from "../settings.js";

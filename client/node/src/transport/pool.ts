@@ -1,7 +1,7 @@
-//! Connections to one address, and the requests that wait for them.
-//!
-//! A handshake takes milliseconds on the event loop. Hundreds at once would make a healthy proxy look frozen, and the
-//! failover would repeat them. So only a few run at a time, and a request takes the first connection that has room.
+// Connections to one address, and the requests that wait for them.
+//
+// A handshake takes milliseconds on the event loop. Hundreds at once would make a healthy proxy look frozen, and the
+// failover would repeat them. So only a few run at a time, and a request takes the first connection that has room.
 
 import type { Settings } from "../settings.js";
 import { type Connection, Http2Connection, type Owner } from "./connection.js";

@@ -1,4 +1,4 @@
-//! Parses responses. Any of them may come from a balancer, so only the proxy's own forms have a meaning.
+// Parses responses. Any of them may come from a balancer, so only the proxy's own forms have a meaning.
 
 import { METHODS, type Method, type Problem, type Replies } from "../protocol.js";
 import type { Exchange } from "./exchange.js";
