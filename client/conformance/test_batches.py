@@ -278,6 +278,28 @@ def test_waiters_of_one_client_stay_within_the_rate_of_their_principal(start, te
 
 
 @batching
+# The recorder delays each request by 0.1 s, so the shorter pause grants a lock before its waiter's repeat arrives.
+@pytest.mark.parametrize("pause", [0.15, 0.05], ids=["queued", "granted"])
+def test_waiters_of_several_clients_stay_within_the_rate_of_their_principal(cluster, start, tenant, pause):
+    with Recorder(cluster, has_tls=True) as recorder:
+        workers = [start(ttl=LONG_TTL, TOKEN_FILE=tenant.token_file, PROXY=recorder.address) for _ in range(2)]
+        held = []
+        for round in paced_rounds():
+            holder = workers[round % 2]
+            waiter = workers[1 - round % 2]
+            calls = {f"{it}-{round}-{i}": f"/ls/{it}/{i}" for it in tenant.namespaces for i in range(20)}
+            burst(waiter, (f"acquire {id} {lock} exclusive forever" for id, lock in calls.items()))
+            time.sleep(pause)
+            for id in held:
+                holder.send(f"release {id}")
+            expect_all(holder, "released", held)
+            expect_all(waiter, "acquired", calls)
+            expect_no_refusal(waiter)
+            held = list(calls)
+        recorder.batched("acquire")
+
+
+@batching
 def test_each_call_has_its_own_outcome_and_limits(cluster, path, worker, name):
     cluster.block(name)
     namespace = f'namespaces."{name.split("/")[2]}"'
