@@ -26,7 +26,7 @@ use crate::output::{print, print_stderr};
 /// Wait up to --timeout for all voters to be up and to catch up.
 ///
 /// Run this before you stop a node. It also waits while a voter has a full or stalled disk, has lost its data
-/// directory, or cannot reach another voter.
+/// directory, or cannot reach another voter. A cell with fewer than three voters passes, but cannot spare one.
 #[derive(Args, Debug)]
 pub(super) struct WaitArgs {
     /// Id or name of a node. Wait only until this node is a voter and has caught up, which does not show that
