@@ -41,13 +41,12 @@ impl MixedRestore {
         let MixedRestore { epoch, old_epoch, .. } = self;
         let restored = format_nodes(&self.restored);
         let old = format_nodes(&self.old);
+        let restored_addresses = self.restored_addresses.join(" and ");
+        let old_addresses = self.old_addresses.join(" and ");
         format!(
             "the restore with epoch {epoch} ran on {restored}, but the data of epoch {old_epoch} is still in \
-             use on {old}. If the restore was intended, stop {old}, and keep that data, which may be newer \
-             than the backup. If it was a mistake, stop {restored}. The restored data is at {}, and the old \
-             data at {}. {MIXED_RESTORE_ADVICE}",
-            self.restored_addresses.join(", "),
-            self.old_addresses.join(", ")
+             use on {old}. If the restore was intended, stop {old_addresses}, and keep that data, which may be \
+             newer than the backup. If it was a mistake, stop {restored_addresses}. {MIXED_RESTORE_ADVICE}"
         )
     }
 }

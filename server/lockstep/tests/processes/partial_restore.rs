@@ -41,13 +41,17 @@ fn old_node_among_restored_ones_is_named_and_can_be_restored_too() {
     fleet.offline().ok(&format!("snapshot save survivor --data {}", fleet.name(1)));
     restore(&mut fleet, &[2, 3], "--grace 0s survivor");
     fleet.start_nodes(&[1, 2, 3]);
-    let sides = "ran on nodes 2 and 3, but the data of epoch 0 is still in use on node 1. \
-        If the restore was intended, stop node 1,";
-    let health = fleet.cli(1).eventually("health", 2, sides);
-    assert!(
-        health.contains("partly restored") && health.contains("a mistake, stop nodes 2 and 3"),
-        "{health:?}"
+    // A restore resets the ids, so both sides can have the same ones.
+    let sides = format!(
+        "ran on nodes 2 and 3, but the data of epoch 0 is still in use on node 1. \
+         If the restore was intended, stop {},",
+        fleet.client(1)
     );
+    let health = fleet.cli(1).eventually("health", 2, &sides);
+    let mut restored = [2, 3].map(|node| fleet.client(node).to_string());
+    restored.sort();
+    let advice = format!("a mistake, stop {}.", restored.join(" and "));
+    assert!(health.contains("partly restored") && health.contains(&advice), "{health:?}");
     for (node, restored) in [(1, 2), (1, 3), (2, 2), (3, 3)] {
         let sides =
             format!("node {restored} was restored with epoch 1, but node 1 still has the data of epoch 0");
@@ -87,7 +91,7 @@ fn restore_is_recognized_although_it_resets_the_ids_of_replaced_nodes() {
     (1..=3).for_each(|node| fleet.kill(node));
     restore(&mut fleet, &[3], "--grace 0s");
     fleet.start_nodes(&[1, 2, 3]);
-    cli.eventually("health", 1, &format!("The restored data is at {}, and the old", fleet.client(3)));
+    cli.eventually("health", 1, &format!("If it was a mistake, stop {}.", fleet.client(3)));
     let sides = "node 3 was restored with epoch 1, but node 4 still has the data of epoch 0";
     await_stderr(fleet.process(2), sides);
 }
