@@ -232,6 +232,9 @@ fn voter_is_not_removed_if_the_quorum_would_need_a_full_disk() {
     // The WAL has not needed a new segment yet.
     cli.eventually("health", 1, "node 2 is out of disk space");
     cli.fails("members remove 3", 70, "node 2 is out of disk space");
+    // Like the rerun of a move whose targets have all joined.
+    let targets = cluster.nodes.iter().map(|node| node.client.to_string()).collect::<Vec<_>>().join(",");
+    cli.fails(&format!("cells move 0 --to {targets}"), 70, "node 2 is out of disk space");
     wait_until("the disk of node 2 is full", 3 * WAIT_TIMEOUT, || {
         let mut second = Connection::open_with(cluster.nodes[1].client, CELL, None).expect("node 2 runs");
         let mut filler = Filler::new(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT), CELL).ok()?;
