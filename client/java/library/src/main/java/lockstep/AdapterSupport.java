@@ -26,4 +26,13 @@ public final class AdapterSupport {
     public static void runAfter(Duration delay, Runnable task) {
         Background.at(Deadline.after(delay), () -> Background.POOL.execute(task));
     }
+
+    /**
+     * Waits up to 2 s for the releases and cancels that a client is still sending in the background.
+     *
+     * @param client the client, which stays open
+     */
+    public static void awaitCleanups(LockstepClient client) {
+        client.transport.cleanups.awaitAll();
+    }
 }

@@ -122,6 +122,23 @@ class ReadmeTest {
     }
 
     @Test
+    void shutdownHooksLeaveOtherWorkItsLocks(@TempDir Path sources) throws Exception {
+        try (var server = TestServer.start(); var client = server.clientBuilder().build()) {
+            for (String program : List.of("Scheduler", "Orders")) {
+                String name = "/ls/shop/beside-" + program;
+                String code = Files.readString(directory.resolve(program + ".java"))
+                    .replaceFirst("LockstepClient.create.*", "$0 client.lock(\"" + name + "\").acquire();");
+                Path source = Files.writeString(sources.resolve(program + ".java"), code);
+                Process process = java(source.toString(), server.proxy(), "orders-0", "10.0.0.5:80");
+                assertTrue(process.inputReader().readLine().contains("with fence"));
+                process.toHandle().destroy();
+                process.waitFor();
+                assertEquals(1, client.get(name).holderCount(), program);
+            }
+        }
+    }
+
+    @Test
     void securedClusterAcceptsTheCertificate() throws Exception {
         for (String command : List.of("cert ca test", "cert node db --host 127.0.0.17", "cert client shop")) {
             assertEquals(0, lockstep(command).waitFor(), command);

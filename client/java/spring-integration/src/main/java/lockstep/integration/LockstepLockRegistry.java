@@ -3,8 +3,10 @@ package lockstep.integration;
 import java.time.Duration;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.locks.Lock;
+import lockstep.AdapterSupport;
 import lockstep.Hold;
 import lockstep.LockstepClient;
+import org.springframework.beans.factory.DisposableBean;
 import org.springframework.integration.support.locks.LockRegistry;
 import org.springframework.integration.util.CheckedCallable;
 import org.springframework.integration.util.CheckedRunnable;
@@ -13,7 +15,9 @@ import org.springframework.integration.util.CheckedRunnable;
  * Reentrant locks that belong to a thread, and that the client renews until they are unlocked. After a loss, a nested
  * lock and the outermost unlock throw {@link lockstep.LockLostException}. Conditions are not supported.
  */
-public final class LockstepLockRegistry implements LockRegistry {
+public final class LockstepLockRegistry implements LockRegistry, DisposableBean {
+    private static final Duration DESTROY_TIMEOUT = Duration.ofSeconds(2);
+
     private final LockstepClient client;
     private final String prefix;
     private final LockTable table = new LockTable();
@@ -59,6 +63,22 @@ public final class LockstepLockRegistry implements LockRegistry {
      */
     public Hold hold(String key) {
         return table.owned(nameOf(key)).hold;
+    }
+
+    /**
+     * Waits up to 2 s for other threads to unlock, and up to 2 s more for the cluster's confirmation. Spring's leader
+     * initiator does not wait for its own thread, so the JVM could exit before a leader has resigned or a standby has left
+     * the queue. This releases no lock, and the registry remains usable.
+     *
+     * @throws InterruptedException if the calling thread is interrupted
+     */
+    @Override
+    public void destroy() throws InterruptedException {
+        long startNanos = System.nanoTime();
+        while (!table.isEmpty() && System.nanoTime() - startNanos < DESTROY_TIMEOUT.toNanos()) {
+            Thread.sleep(10);
+        }
+        AdapterSupport.awaitCleanups(client);
     }
 
     // In Spring Integration 7, LockRegistry has a type parameter, so callers see it as a raw supertype of this class.

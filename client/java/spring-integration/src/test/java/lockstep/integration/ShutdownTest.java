@@ -1,0 +1,107 @@
+package lockstep.integration;
+
+import static org.assertj.core.api.Assertions.assertThat;
+
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import lockstep.support.Cluster;
+import lockstep.support.Replicas;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.io.TempDir;
+import org.springframework.boot.SpringApplication;
+import org.springframework.context.annotation.Bean;
+import org.springframework.scheduling.concurrent.ThreadPoolTaskExecutor;
+
+/** What SIGTERM does to the locks of an application with the README's beans. */
+@Timeout(180)
+class ShutdownTest {
+    private static final String ROLE = "/ls/shop/locks/poller";
+    /** Half of the TTL, so a lock that is free by then was released. */
+    private static final Duration HANDOVER = Duration.ofSeconds(5);
+
+    /** Works under a lock until the file "finish" exists. Spring destroys its executor after the README's beans. */
+    public static class Draining {
+        public static void main(String[] args) throws Exception {
+            var context = new SpringApplication(Draining.class, Class.forName("Locking")).run();
+            var registry = context.getBean(LockstepLockRegistry.class);
+            context.getBean(ThreadPoolTaskExecutor.class).submit(() -> registry.executeLocked("import", () -> {
+                System.out.println("ready");
+                while (!Files.exists(Path.of("finish"))) {
+                    Thread.sleep(50);
+                }
+                System.out.println("finished " + registry.hold("import").isHeld());
+                return null;
+            }));
+        }
+
+        @Bean
+        ThreadPoolTaskExecutor executor() {
+            @SuppressWarnings("serial")
+            var executor = new ThreadPoolTaskExecutor() {
+                @Override
+                public void destroy() {
+                    System.out.println("draining");
+                    super.destroy();
+                }
+            };
+            executor.setWaitForTasksToCompleteOnShutdown(true);
+            executor.setAwaitTerminationSeconds(60);
+            return executor;
+        }
+    }
+
+    /** Has nothing else to shut down, so it exits as soon as it can. */
+    public static class Leading {
+        public static void main(String[] args) throws Exception {
+            new SpringApplication(Class.forName("Locking"), Class.forName("Leadership")).run();
+        }
+    }
+
+    @TempDir
+    Path directory;
+
+    @Test
+    void taskKeepsItsLockWhileItsExecutorWaitsForIt() throws Exception {
+        try (var cluster = new Cluster(directory); var replicas = new Replicas(cluster, directory); var client = cluster.client()) {
+            replicas.start(Draining.class, 1);
+            replicas.await("ready", 1).replica().destroy();
+            replicas.await("draining", 1);
+            var lock = client.lock("/ls/shop/locks/import");
+            assertThat(lock.tryAcquire()).isEmpty();
+            Files.createFile(directory.resolve("finish"));
+            assertThat(replicas.await("finished ", 1).text()).isEqualTo("finished true");
+            lock.acquire(HANDOVER).close();
+        }
+    }
+
+    @Test
+    void leaderHandsOverBeforeItExits() throws Exception {
+        try (var cluster = new Cluster(directory); var replicas = new Replicas(cluster, directory); var client = cluster.client()) {
+            for (int term = 1; term <= 3; term++) {
+                Process leader = replicas.launch(Leading.class);
+                replicas.await("leading with fence ", term).replica().destroy();
+                leader.waitFor();
+                client.lock(ROLE).acquire(HANDOVER).close();
+            }
+        }
+    }
+
+    @Test
+    void standbyLeavesTheQueueBeforeItExits() throws Exception {
+        try (var cluster = new Cluster(directory); var replicas = new Replicas(cluster, directory); var client = cluster.client()) {
+            for (int round = 0; round < 3; round++) {
+                var hold = client.lock(ROLE).acquire();
+                Process standby = replicas.launch(Leading.class);
+                while (client.get(ROLE).waiterCount() == 0) {
+                    Thread.sleep(10);
+                }
+                standby.toHandle().destroy();
+                standby.waitFor();
+                hold.close();
+                client.lock(ROLE).acquire(HANDOVER).close();
+            }
+        }
+    }
+}
