@@ -10,6 +10,7 @@ import net.javacrumbs.shedlock.core.ExtensibleLockProvider;
 import net.javacrumbs.shedlock.core.LockConfiguration;
 import net.javacrumbs.shedlock.core.LockProvider;
 import net.javacrumbs.shedlock.core.SimpleLock;
+import net.javacrumbs.shedlock.support.KeepAliveLockProvider;
 import net.javacrumbs.shedlock.support.LockException;
 
 /**
@@ -77,8 +78,14 @@ public final class LockstepLockProvider implements ExtensibleLockProvider {
      *
      * @param previous the provider that Lockstep replaces. An extension needs its support too
      * @return a provider that takes this provider's lock first, so that a replica that cannot use Lockstep blocks no other
+     * @throws IllegalArgumentException if {@code previous} is a {@link KeepAliveLockProvider}. Wrap the result in that instead
      */
     public ExtensibleLockProvider alongside(LockProvider previous) {
+        if (previous instanceof KeepAliveLockProvider) {
+            throw new IllegalArgumentException("the previous provider is a KeepAliveLockProvider, which would not renew Lockstep's "
+                + "lock. Pass the provider that it wraps, and wrap the result: "
+                + "new KeepAliveLockProvider(lockstep.alongside(wrapped), executor)");
+        }
         return new PairedProvider(this, Objects.requireNonNull(previous));
     }
 }

@@ -13,6 +13,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
 import lockstep.Hold;
 import lockstep.Listener;
@@ -29,6 +30,7 @@ import net.javacrumbs.shedlock.core.LockExtender;
 import net.javacrumbs.shedlock.core.LockProvider;
 import net.javacrumbs.shedlock.core.SimpleLock;
 import net.javacrumbs.shedlock.provider.inmemory.InMemoryLockProvider;
+import net.javacrumbs.shedlock.support.KeepAliveLockProvider;
 import net.javacrumbs.shedlock.support.LockException;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -201,6 +203,26 @@ class ProviderTest {
         assertThat(isFree(provider, "switch")).isFalse();
         pair.unlock();
         assertThat(isFree(both, "switch")).isTrue();
+    }
+
+    @Test
+    void keepAliveMustRenewBothLocksWhileSwitching() throws Exception {
+        var previous = new InMemoryLockProvider();
+        var executor = Executors.newSingleThreadScheduledExecutor();
+        try {
+            assertThatThrownBy(() -> provider.alongside(new KeepAliveLockProvider(previous, executor)))
+                .isInstanceOf(IllegalArgumentException.class);
+
+            var both = new KeepAliveLockProvider(provider.alongside(previous), executor);
+            SimpleLock pair = both.lock(job("kept", ofSeconds(30), ZERO)).orElseThrow(); // The shortest that it accepts.
+            Thread.sleep(32_000);
+            assertThat(isFree(previous, "kept")).isFalse();
+            assertThat(isFree(provider, "kept")).isFalse();
+            pair.unlock();
+            assertThat(isFree(both, "kept")).isTrue();
+        } finally {
+            executor.shutdownNow();
+        }
     }
 
     @Test
