@@ -48,9 +48,12 @@ fn postgres_rejects_a_stale_holder() {
         shell.assert_fails(1, script, "call lockstep_fence");
     }
     // A new holder waits for a transaction that has passed the check.
-    let overlap =
-        r"sql -c BEGIN -f record.sql -c '\! PGOPTIONS=--lock_timeout=50 psql -v fence=2 -f record.sql 2>&1'";
+    let overlap = r#"sql -c BEGIN -c "SELECT lockstep_fence('/ls/bank/account', 1)" \
+        -c '\! PGOPTIONS=--lock_timeout=50 psql -v fence=2 -f record.sql 2>&1'"#;
     assert!(shell.run(1, overlap).unwrap().contains("lock timeout"));
+    // The fence is recorded even if the client rolls back what it was not told to commit.
+    shell.run(3, "sql -v AUTOCOMMIT=off -f record.sql").unwrap();
+    shell.assert_fails(2, "balance=99; write", "stale fence");
 
     check_readme(&shell);
     check_paused_holder(&shell);

@@ -66,8 +66,26 @@ fn s3_rejects_a_stale_holder() {
     }
     shell.assert_fails(1, "AWS_SECRET_ACCESS_KEY=wrong; record", "status 403");
     shell.assert_fails(1, "LOCKSTEP_FENCE=; record", "invalid fence");
+    check_existing_object(&shell);
     check_paused_holder(&shell);
     check_script_stops(&shell);
     assert_eq!(shell.run(1 << 58, STALE_NEIGHBOUR).unwrap(), "5");
     check_comparison(&shell);
+}
+
+/// An object that the recipe did not write stays unchanged until it is given a header.
+fn check_existing_object(shell: &Shell<'_>) {
+    let upload = |data: &str| {
+        std::fs::write(shell.0.join("existing"), data).unwrap();
+        assert_eq!(shell.run(1, r#"s3 "$BUCKET_URL/account" -T existing -o /dev/null"#).unwrap(), "200");
+    };
+    for data in ["100\n", "0\n100\n", "{\"balance\":100}", "fence posts\n100\n"] {
+        upload(data);
+        for script in ["record", "balance=99; write"] {
+            shell.assert_fails(1_000, script, "no fence header");
+        }
+        assert_eq!(shell.run(1, r#"s3 "$BUCKET_URL/account" -w ''"#).unwrap(), data.trim());
+    }
+    upload("fence 0\n100\n");
+    assert_eq!(shell.run(1, "record && balance").unwrap(), "100");
 }
