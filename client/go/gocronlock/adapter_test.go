@@ -238,6 +238,41 @@ func TestLeaderKeepsItsLockUntilItsWorkReturns(t *testing.T) {
 	server.WaitFor(t, name, 0, 0)
 }
 
+func TestReplacedJobDoesNotOverlapItsPreviousRun(t *testing.T) {
+	client, name := setUp(t)
+	elector := must(gocronlock.NewElector(client, gocronlock.ElectorConfig{Name: name, MaxSkew: time.Millisecond}))
+	defer elector.Close()
+	awaitLeadership(t, elector)
+	scheduler := startScheduler(t, gocron.WithDistributedElector(elector))
+	started := make(chan struct{}, 10)
+	finish, stop := context.WithCancel(background)
+	defer stop()
+	work := func(context.Context, *lockstep.Lock) error {
+		started <- struct{}{}
+		<-finish.Done()
+		return nil
+	}
+	old := must(elector.NewJob(scheduler, "a", hourly, work))
+	expect(t, old.RunNow(), nil)
+	receive(t, started)
+	expect(t, must(elector.NewJob(scheduler, "b", hourly, work)).RunNow(), nil)
+	receive(t, started)
+
+	expect(t, scheduler.RemoveJob(old.ID()), nil)
+	listener, failures := listen()
+	must(elector.NewJob(scheduler, "a", gocron.DurationJob(200*time.Millisecond), work, listener))
+	select {
+	case <-started:
+		t.Fatal("two runs overlap")
+	case err := <-failures:
+		expect(t, err, lockstep.ErrBusy)
+	case <-time.After(40 * time.Second):
+		t.Fatal("timed out")
+	}
+	stop()
+	receive(t, started)
+}
+
 func TestWrongSettingsFailClearly(t *testing.T) {
 	client, name := setUp(t)
 	for _, config := range []gocronlock.LockerConfig{

@@ -53,6 +53,9 @@ type Elector struct {
 	term atomic.Pointer[lockstep.Lock]
 	// running is read-locked during each run of NewJob.
 	running sync.RWMutex
+	// active has the names of the running jobs. gocron's singleton mode forgets a run when its job is removed, or when
+	// stopping it times out.
+	active sync.Map
 }
 
 // NewElector campaigns in the background until [Elector.Close], through outages. It fails with [lockstep.ErrInvalid].
@@ -82,7 +85,8 @@ func (e *Elector) IsLeader(context.Context) error {
 // NewJob adds a job whose work receives the leader's lock. The scheduler should have this elector, or else the runs of
 // other replicas fail with [ErrNotLeader]. It fails with [lockstep.ErrInvalid] or gocron's error.
 //
-// All runs of a term have the same fence, so by default a tick is skipped while the previous run continues.
+// All runs of a term have the same fence, so by default a tick is skipped while the previous run continues. The name must
+// be unique. A run that gocron starts while another of that name continues fails with [lockstep.ErrBusy], without calling work.
 func (e *Elector) NewJob(scheduler gocron.Scheduler, name string, schedule gocron.JobDefinition, work Work, options ...gocron.JobOption) (gocron.Job, error) {
 	if name == "" || work == nil {
 		return nil, errIncompleteJob
@@ -94,6 +98,10 @@ func (e *Elector) NewJob(scheduler gocron.Scheduler, name string, schedule gocro
 		if err != nil {
 			return err
 		}
+		if _, isActive := e.active.LoadOrStore(name, nil); isActive {
+			return fmt.Errorf("gocronlock: job %s: %w: its previous run has not ended", name, lockstep.ErrBusy)
+		}
+		defer e.active.Delete(name)
 		return work.run(ctx, lock)
 	})
 	defaults := []gocron.JobOption{gocron.WithName(name), gocron.WithSingletonMode(gocron.LimitModeReschedule)}
