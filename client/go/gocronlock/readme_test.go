@@ -3,8 +3,11 @@
 package gocronlock_test
 
 import (
+	"bufio"
 	"context"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -78,6 +81,28 @@ func runSnippets(t *testing.T, client *lockstep.Client) {
 	receive(t, writes)
 	cancel()
 	expect(t, receive(t, result), nil)
+}
+
+func TestReadmeProgramDoesNotReleaseARunningJob(t *testing.T) {
+	client, _ := setUp(t)
+	program := filepath.Join(t.TempDir(), "program")
+	source := string(must(os.ReadFile("internal/readme/main.go")))
+	source = strings.Replace(source, `fence", fence)`, `fence", fence); time.Sleep(time.Minute)`, 1)
+	expect(t, os.WriteFile(program+".go", []byte(source), 0o600), nil)
+	expect(t, exec.Command("go", "build", "-o", program, program+".go").Run(), nil)
+
+	ctx, kill := context.WithTimeout(background, time.Minute)
+	defer kill()
+	process := exec.CommandContext(ctx, program)
+	process.Env = []string{"LOCKSTEP_PROXY=" + server.Proxy}
+	output := bufio.NewReader(must(process.StdoutPipe()))
+	expect(t, process.Start(), nil)
+	must(output.ReadString('\n'))
+	expect(t, process.Process.Signal(os.Interrupt), nil)
+	process.Wait()
+	if must(client.Get(background, "/ls/shop-jobs/refresh")).HolderCount != 1 {
+		t.Fatal("the program released the lock of a job that outlasted gocron's stop timeout")
+	}
 }
 
 func TestReadmeSnippetsAreTested(t *testing.T) {

@@ -29,7 +29,6 @@ func run() error {
 	if err != nil {
 		return err
 	}
-	defer client.Close()
 	locker, err := gocronlock.NewLocker(client, gocronlock.LockerConfig{Prefix: "/ls/shop-jobs", Period: 5 * time.Second})
 	if err != nil {
 		return err
@@ -38,13 +37,15 @@ func run() error {
 	if err != nil {
 		return err
 	}
-	defer scheduler.Shutdown()
 	if _, err := locker.NewJob(scheduler, "refresh", gocron.CronJob("*/5 * * * * *", true), refresh); err != nil {
 		return err
 	}
 	scheduler.Start()
 	<-ctx.Done()
-	return nil
+	if err := scheduler.Shutdown(); err != nil {
+		return err // A job may still be running, so do not release its lock.
+	}
+	return client.Close()
 }
 
 func refresh(_ context.Context, lock *lockstep.Lock) error {
