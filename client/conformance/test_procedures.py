@@ -1,12 +1,17 @@
 """The procedures of docs/ops, under applications in all five libraries, with TLS and the documented policy."""
 
+import contextlib
 import re
+import shutil
+import socket
+import ssl
+import subprocess
 import time
 
 import pytest
 
 from application import TTL, undisturbed
-from cluster import EPOCH, NODES, PROXIES, SPARES, wait_until
+from cluster import BINARY, DOCS, EPOCH, HOST, NODES, PROXIES, SPARES, clean_environment, wait_until
 from driver import LANGUAGES, Workers
 from pool import Member, Pool
 
@@ -43,27 +48,27 @@ def test_replaced_certificate_is_denied_on_the_nodes_before_the_proxies(cluster,
         (cluster.directory / "denied-by-proxies").write_text(fingerprint)
 
 
-def test_all_languages_survive_the_rotation_of_the_ca(cluster):
+def rotate_ca(cluster):
     def finish_step():
         time.sleep(RELOAD_SECONDS)
         cluster.await_health()
 
-    with undisturbed(cluster, NAME, **SHOP):
-        cluster.run("cert ca test --dir certs2")
-        cluster.install("certs/ca.crt", "certs/ca.crt", "certs2/ca.crt")
-        finish_step()
-        for name in CERTIFICATES:
-            cluster.issue(name, "--dir certs2")
-            cluster.install(f"certs/{name}.crt", f"certs2/{name}.crt")
-            cluster.install(f"certs/{name}.key", f"certs2/{name}.key")
-        finish_step()
-        cluster.install("certs/ca.crt", "certs2/ca.crt")
-        finish_step()
-        for server in NODES + PROXIES:
-            cluster.restart(server)
+    cluster.run("cert ca test --dir certs2")
+    cluster.install("certs/ca.crt", "certs/ca.crt", "certs2/ca.crt")
+    finish_step()
+    for name in CERTIFICATES:
+        cluster.issue(name, "--dir certs2")
+        cluster.install(f"certs/{name}.crt", f"certs2/{name}.crt")
+        cluster.install(f"certs/{name}.key", f"certs2/{name}.key")
+    finish_step()
+    move = re.search(r"\[ -e certs2[^`]*", (DOCS / "ops/tls.md").read_text())[0]
+    subprocess.run(["sh", "-c", move], cwd=cluster.directory, check=True)
+    finish_step()
+    for server in NODES + PROXIES:
+        cluster.restart(server)
 
 
-def test_all_languages_survive_the_rotation_of_a_token(cluster):
+def rotate_token(cluster):
     def apply(text):
         path.write_text(text)
         cluster.operate("policy apply policy.toml")
@@ -71,12 +76,77 @@ def test_all_languages_survive_the_rotation_of_a_token(cluster):
     path = cluster.directory / "policy.toml"
     policy = path.read_text()
     old = re.search(r'"sha256:\w+"', policy)[0]
+    new = f'"{cluster.run("token create new.token")}"'
+    apply(policy.replace(old, f"{old}, {new}"))
+    cluster.install("billing.token", "new.token")
+    time.sleep(RELOAD_SECONDS)
+    apply(policy.replace(old, new))
+
+
+def test_all_languages_survive_two_rotations_of_the_ca(cluster):
+    with undisturbed(cluster, NAME, **SHOP):
+        rotate_ca(cluster)
+        rotate_ca(cluster)
+
+
+def test_all_languages_survive_the_rotation_of_a_token(cluster):
     with undisturbed(cluster, "/ls/billing/job", nodes=NODES, TOKEN_FILE="billing.token"):
-        new = f'"{cluster.run("token create new.token")}"'
-        apply(policy.replace(old, f"{old}, {new}"))
-        cluster.install("billing.token", "new.token")
+        rotate_token(cluster)
+
+
+def thief_obtains_token(cluster, victim):
+    """Returns whether a client sends its token to a server that has the victim's stolen key."""
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(cluster.directory / "stolen.crt", cluster.directory / "stolen.key")
+    token = (cluster.directory / "billing.token").read_bytes().strip()
+    with socket.create_server((HOST, 0)) as listener:
+        listener.settimeout(20)
+        address = f"{HOST}:{listener.getsockname()[1]}"
+        environment = clean_environment() | {"LOCKSTEP_TLS_CA": "certs/ca.crt", "LOCKSTEP_TOKEN_FILE": "billing.token"}
+        if victim in NODES:
+            command = [BINARY, "whoami", "--endpoints", address]
+        else:
+            command = [DOCS.parent / "client/shell/with-lock", NAME, "--", "true"]
+            environment["LOCKSTEP_PROXY"] = f"https://{address}"
+        client = subprocess.Popen(command, cwd=cluster.directory, env=environment)
+        try:
+            connection, _ = listener.accept()
+            connection.settimeout(20)
+            with contextlib.suppress(ssl.SSLError), tls.wrap_socket(connection, server_side=True) as stream:
+                return token in stream.recv(65536)
+            return False
+        finally:
+            client.kill()
+            client.wait()
+
+
+@pytest.mark.parametrize("victim", [NODES[0], "edge"])
+def test_stolen_server_key_obtains_no_new_token(cluster, victim):
+    def replace_key():
+        cluster.issue(victim, "--force")
         time.sleep(RELOAD_SECONDS)
-        apply(policy.replace(old, new))
+
+    def deny():
+        for deny_list in ("denied", "denied-by-proxies"):
+            (cluster.directory / deny_list).write_text(cluster.run("cert show --fingerprint stolen.crt"))
+
+    def replace_token():
+        rotate_token(cluster)
+        assert not thief_obtains_token(cluster, victim)
+
+    for suffix in ("crt", "key"):
+        shutil.copy(cluster.directory / f"certs/{victim}.{suffix}", cluster.directory / f"stolen.{suffix}")
+    assert thief_obtains_token(cluster, victim)
+    steps = {
+        "rotate-a-certificate": replace_key,
+        "deny-a-certificate": deny,
+        "rotate-the-ca": lambda: rotate_ca(cluster),
+        "rotate-a-token": replace_token,
+    }
+    section = (DOCS / "ops/tls.md").read_text().split("## Replace a stolen")[1].split("\n## ")[0]
+    for link in re.findall(r"#([a-z-]+)\)", section):
+        steps.pop(link)()
+    assert not steps
 
 
 def test_all_languages_survive_the_replacement_of_every_member(cluster):
