@@ -39,8 +39,9 @@ tls:
     cluster: ""
     # More names for the proxies, such as that of a load balancer.
     proxyHosts: []
-  # Fingerprints from `lockstep cert show --fingerprint`. All nodes share one key, so denying it stops the cluster: replace it first.
-  denyList: []
+  # The name of your ConfigMap with the key `denied`, which may be empty. TLS needs it, also with cert-manager.
+  # All nodes share one key, and so do all proxies, so follow "Deny a certificate" in the guide.
+  denyListConfigMap: ""
 # Run without TLS. Every pod that can reach the nodes then controls the cluster.
 insecure: false
 # Principals that are always cluster admins, such as "cert:ops". TLS needs at least one.
@@ -48,6 +49,7 @@ admins: []
 
 networkPolicy:
   # Admit only the nodes to the peer port, and only this release and `clients` to the other ports.
+  # The policy stays until you delete it, like the nodes that it protects.
   enabled: false
   # NetworkPolicy peers, such as {namespaceSelector: {matchLabels: {team: shop}}}. Include Prometheus.
   clients: []

@@ -142,17 +142,19 @@ readinessProbe:
 {{- end }}
 
 {{- define "lockstep.mounts" -}}
-- {name: shared, mountPath: /etc/lockstep/shared, readOnly: true}
-{{- if not .root.Values.insecure }}
+{{- if not .root.Values.insecure -}}
 - {name: tls, mountPath: /etc/lockstep/tls, readOnly: true}
+- {name: shared, mountPath: /etc/lockstep/shared, readOnly: true}
 {{- end }}
 {{- end }}
 
+{{/* The deny-list is not part of the release, because a rollback would admit a denied key again. */}}
 {{- define "lockstep.volumes" -}}
-- {name: shared, configMap: {name: {{ include "lockstep.name" .root }}}}
 {{- if not .root.Values.insecure }}
 {{- $secret := include "lockstep.secret" . }}
+{{- $error := "set tls.denyListConfigMap; see \"Install\" in docs/ops/kubernetes.md" -}}
 - {name: tls, secret: {secretName: {{ quote $secret }}, defaultMode: 0440}}
+- {name: shared, configMap: {name: {{ required $error .root.Values.tls.denyListConfigMap | quote }}}}
 {{- end }}
 {{- end }}
 

@@ -1,12 +1,5 @@
 {{- /* The objects that all groups share. */}}
 {{- $nodes := dict "root" . "component" "node" -}}
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  {{- include "lockstep.metadata" (dict "root" . "keep" true) | nindent 2 }}
-data:
-  denied: {{ join "\n" .Values.tls.denyList | quote }}
----
 # A node starts only if this has the key of its identity. Otherwise a new `initialGroup` could become a second cluster
 # behind the same Services.
 apiVersion: v1

@@ -3,7 +3,7 @@
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  {{- include "lockstep.metadata" (dict "root" .) | nindent 2 }}
+  {{- include "lockstep.metadata" (dict "root" . "keep" true) | nindent 2 }}
 spec:
   podSelector: {matchLabels: {{ toJson $release }}}
   policyTypes: [Ingress]

@@ -83,9 +83,6 @@ whose Secrets, hosts or backup location may come later.
   {{- end }}
 {{- end }}
 
-{{- $deployed := (lookup "v1" "ConfigMap" .Release.Namespace $name).data }}
-{{- $changesDenyList := and (not (empty $deployed)) (ne $deployed.denied (join "\n" .Values.tls.denyList)) }}
-
 {{- /*
 Helm waits only for a hook. It starts one only once the proxies are ready, which needs a quorum, so a hook alone could not
 repair a group. The same Job therefore runs in both ways.
@@ -119,7 +116,6 @@ spec:
           image: {{ quote $.Values.roll.image }}
           {{- include "lockstep.containerDefaults" $job | nindent 10 }}
           env:
-            - {name: CHANGES_DENY_LIST, value: {{ quote $changesDenyList }}}
             - {name: HOME, value: /tmp}
             - {name: JOB, value: {{ $name }}-{{ $job.suffix }}}
             - {name: NAMESPACE, value: {{ quote $.Release.Namespace }}}

@@ -19,14 +19,14 @@ SETTLE_SECONDS = 25
 
 
 class Release(contextlib.AbstractContextManager):
-    """Has its own namespace, and the guide's certificates, backup volume and values."""
+    """Has its own namespace, and the guide's certificates, deny-list, backup volume and values."""
 
     def __init__(self, namespace):
         self.namespace = namespace
         self.jobs = []
         self.endpoint = f"lockstep-client.{namespace}.svc.cluster.local:7400"
         use_namespace(namespace)
-        for start in ["lockstep cert ca", "kubectl create -f", "cat > lockstep.yaml"]:
+        for start in ["lockstep cert ca", "kubectl create configmap", "kubectl create -f", "cat > lockstep.yaml"]:
             self.follow(start)
         self.values = yaml.safe_load(Path("lockstep.yaml").read_text() + (CHART / "trial.yaml").read_text())
 

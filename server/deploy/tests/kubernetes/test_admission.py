@@ -118,14 +118,6 @@ def repeat_with_absent_node(release):
     print("ok: a repeated upgrade fails while the last node is absent", flush=True)
 
 
-def deny_with_absent_node(release):
-    fingerprint = f"spki-sha256:{'0' * 64}"
-    release.helm(tls=release.values["tls"] | {"denyList": [fingerprint]})
-    assert get("configmap lockstep")["data"]["denied"] == fingerprint
-    assert len(pod_ids(NODES)) == 1
-    print("ok: an absent node does not roll back a change to the deny list", flush=True)
-
-
 def repeat_with_pending_node(release):
     survivor = pod_ids("-l statefulset.kubernetes.io/pod-name=lockstep-a-0")
     volume = get("pvc data-lockstep-a-1")["spec"]["volumeName"]
@@ -150,7 +142,6 @@ def main():
         check_with_sidecar(release)
         exceed_quota(release)
         repeat_with_absent_node(release)
-        deny_with_absent_node(release)
         repeat_with_pending_node(release)
 
 

@@ -25,7 +25,7 @@ EVERYTHING = {
     "image": {"tag": "1", "pullSecrets": ["registry"]},
     "tls": {
         "certManager": {"issuerRef": {"kind": "Issuer", "name": "ca"}, "cluster": "prod", "proxyHosts": ["locks.example.com"]},
-        "denyList": [f"spki-sha256:{digit * 64}" for digit in "01"],
+        "denyListConfigMap": "lockstep-denied",
     },
     "admins": ["cert:ops"],
     "backup": {"url": "s3://backups/prod/"},
@@ -61,8 +61,9 @@ def validate(values):
 def check_values():
     for values, error in [
         ("insecure=false,admins={cert:ops}", "set tls."),
-        ("insecure=false,admins={cert:ops},tls.nodeSecret=a", "set tls.proxySecret"),
-        ("insecure=false,admins={cert:ops},tls.certManager.issuerRef.name=a", "set tls.certManager.cluster"),
+        ("insecure=false,admins={cert:ops},tls.nodeSecret=a,tls.denyListConfigMap=c", "set tls.proxySecret"),
+        ("insecure=false,admins={cert:ops},tls.nodeSecret=a,tls.proxySecret=b", "set tls.denyListConfigMap"),
+        ("insecure=false,admins={cert:ops},tls.certManager.issuerRef.name=a,tls.denyListConfigMap=c", "set tls.certManager.cluster"),
         ("insecure=false,tls.nodeSecret=a,tls.proxySecret=b", "set admins"),
         ("insecure=false,tls.nodeSecret=a,tls.proxySecret=b,admins={ops}", "admins"),
         ("tls.nodeSecret=a", "set only one of the TLS"),
@@ -199,7 +200,7 @@ def main():
         print("ok: all objects match their schemas")
         for spec in specs["Certificate"]:
             issue(spec)
-        release.create(tls={"nodeSecret": "lockstep-a-tls", "proxySecret": "lockstep-proxy-tls"})
+        release.create(tls=release.values["tls"] | {"nodeSecret": "lockstep-a-tls", "proxySecret": "lockstep-proxy-tls"})
         assert [scrape(spec) for spec in specs["PodMonitor"]] == [3, 2]
         for service in ["lockstep-proxy", "lockstep-proxy-headless"]:
             run(f"curl -sSf --cacert certs/ca.crt https://{service}.objects.svc:7410/livez")
