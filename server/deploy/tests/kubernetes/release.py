@@ -26,7 +26,7 @@ class Release(contextlib.AbstractContextManager):
         self.jobs = []
         self.endpoint = f"lockstep-client.{namespace}.svc.cluster.local:7400"
         use_namespace(namespace)
-        for start in ["lockstep cert ca", "kubectl create configmap", "kubectl create -f", "cat > lockstep.yaml"]:
+        for start in ["lockstep cert ca", "touch denied", "kubectl create -f", "cat > lockstep.yaml"]:
             self.follow(start)
         self.values = yaml.safe_load(Path("lockstep.yaml").read_text() + (CHART / "trial.yaml").read_text())
 

@@ -115,6 +115,12 @@ def uninstall(release):
     assert "CN=shop" in get("configmap lockstep-denied")["data"]["denied"]
     print("ok: the network policy lasts as long as the nodes, and the deny-list outlasts them", flush=True)
 
+    before = get("configmap lockstep-denied")["data"]
+    run("kubectl delete configmap lockstep-denied")
+    release.follow("touch denied")
+    assert get("configmap lockstep-denied")["data"] == before
+    print("ok: an installation after the loss of the namespace has the same deny-list", flush=True)
+
 
 def main():
     with Release("access") as release:
