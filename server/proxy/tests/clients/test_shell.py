@@ -8,6 +8,7 @@ import os
 import pathlib
 import re
 import signal
+import socket
 import socketserver
 import ssl
 import subprocess
@@ -218,6 +219,9 @@ def test_waiter_backs_off_and_logs_little_during_an_outage(run):
     class Down(socketserver.BaseRequestHandler):
         def handle(self):
             calls.append(time.monotonic())
+            # An orderly close gives curl the same error every time.
+            self.request.shutdown(socket.SHUT_WR)
+            self.request.makefile("rb").read()
 
     with socketserver.TCPServer(("127.0.0.1", 0), Down) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -236,6 +240,14 @@ def test_waiter_backs_off_and_logs_little_during_an_outage(run):
     assert max(late) < 5, pauses
     # It pauses for long only once it has tried every proxy.
     assert all((one >= 3) != (other >= 3) for one, other in itertools.pairwise(late)), pauses
+
+
+def test_another_error_of_the_same_proxy_is_logged(run):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(20)
+        process = run("true", "--wait", "3", PROXY=f"127.0.0.1:{listener.getsockname()[1]}")
+        listener.accept()[0].close()
+    assert re.search(r"acquire-lease failed .*curl: \(7\)", process.communicate(timeout=30)[1])
 
 
 def test_command_keeps_the_lock_while_it_shuts_down(deployment, run, name):
