@@ -27,8 +27,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::daemons::{daemon_sessions, spared_notice};
 use super::process_tree::{
-    KILL_NOTICE_DELAY, KILL_TIMEOUT, ProcessTree, Spared, become_subreaper, is_shortage, kill_poll_interval,
-    own_group, proc_hides_processes, reap_children, survivor_notice,
+    KILL_NOTICE_DELAY, KILL_TIMEOUT, ProcessTree, Spared, become_subreaper, children, is_shortage,
+    kill_poll_interval, own_group, proc_hides_processes, reap, reap_children, survivor_notice,
 };
 use super::reexec::self_command;
 use super::signals::ForwardedSignals;
@@ -140,6 +140,8 @@ async fn attempt(
     let (mut supervisor, stream) = start(task).await?;
     let outcome = monitor(stream, task.margin, holds, forwarded).await;
     let _ = supervisor.wait();
+    // This process has inherited the supervisor's zombies, and a zombie still accepts signals.
+    children().into_iter().for_each(reap);
     outcome
 }
 

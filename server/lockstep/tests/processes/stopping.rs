@@ -199,6 +199,25 @@ fn election_reaps_the_daemons_of_earlier_terms() {
     expect_exit(candidate, 143, "");
 }
 
+/// PostgreSQL does not start while the pid in its lock file exists.
+#[test]
+fn election_reaps_the_processes_of_a_killed_command() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    let script = "sleep 60 & echo $! > child; echo $LOCKSTEP_TOKEN > token; wait";
+    let candidate = spawn(&cli, &format!("elect --again {NAME}"), script);
+    for _ in 0..3 {
+        let token = written_number(&cli, "token");
+        let child = written_number(&cli, "child");
+        std::fs::remove_file(cli.path("token")).expect("remove the file");
+        cli.ok(&format!("revoke --force {NAME} {token}"));
+        written_number(&cli, "token");
+        assert!(test_kill_process(pid(child)).is_err(), "the next term found a zombie");
+    }
+    candidate.signal(Signal::TERM);
+    expect_exit(candidate, 143, "");
+}
+
 /// The holder can neither see nor signal the worker, which runs under another user id.
 #[test]
 fn hidden_survivor_keeps_the_lock_held() {
