@@ -31,7 +31,8 @@ pub struct Config {
     /// Timeout for a call, excluding the time an acquire may wait in the queue.
     pub call_timeout: Duration,
     /// How long a session may stay in jeopardy before the client abandons it. The client closes it in the
-    /// background once all its holds are released or dropped, unless that would cancel a lock-delay.
+    /// background once all its holds are released or dropped, or their guards have reported the loss,
+    /// unless that would cancel a lock-delay.
     pub grace: Duration,
     /// Move each connection to its cell's leader in the background. That saves a hop per call, but every
     /// election then sends this client to one node for a handshake. Use it for a few busy clients, not for a
