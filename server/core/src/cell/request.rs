@@ -148,10 +148,12 @@ impl Cell {
     }
 
     /// Confirms a stream, unless this leader may be cut off. Its clients then look for a successor.
-    fn on_open_stream(&self, call: Call, now: Time, fx: &mut Effects) {
+    fn on_open_stream(&mut self, call: Call, now: Time, fx: &mut Effects) {
         if self.raft.may_be_deposed(now) {
             return self.reject(call, Status::NoQuorum, "the leader has lost contact with a majority", fx);
         }
+        // An idle client sends nothing else to a new leader, but must still learn of new members.
+        self.attachments.on_connected(call.connection);
         let (node, address) = self.leader();
         let leader = LeaderView { node, term: self.raft.term(), lineage: self.lineage(), address };
         self.reply(call, &Reply::StreamOpened(leader), fx);

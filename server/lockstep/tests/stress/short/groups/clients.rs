@@ -111,6 +111,20 @@ fn clients_and_proxies_follow_all_cells_to_new_nodes() {
     });
 }
 
+/// The new leader has had no request from the client, which has no session and so sends no keep-alives.
+#[test]
+fn idle_client_follows_a_move_after_a_change_of_leader() {
+    let mut fleet = Fleet::start(3, 1);
+    let cli = fleet.cli(1);
+    cli.ok("transfer-leader --to 1");
+    let client = block_on(Client::connect(client_config(&[fleet.client(1)]))).unwrap();
+    let mut lease = block_on(client.lock("/ls/shop/leased").lease(10 * TTL).acquire()).unwrap();
+    cli.ok("transfer-leader --to 2");
+    fleet.move_cells(1, "0", &[4, 5, 6]);
+    (1..=3).for_each(|node| fleet.kill(node));
+    block_on(lease.renew(TTL)).unwrap();
+}
+
 #[test]
 fn groups_keep_granting_while_another_is_powered_off() {
     let mut fleet = Fleet::start(1, 2);
