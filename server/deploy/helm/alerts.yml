@@ -459,7 +459,9 @@ groups:
           runbook_url: docs/ops/runbook.md#a-proxy-fails
 
       - alert: LockstepAllProxiesDown
-        expr: max by (cluster) (up{job="lockstep-proxy"}) == 0
+        expr: |
+          max by (cluster) (up{job="lockstep-proxy"}) == 0
+            or (count by (cluster) (last_over_time(up{job="lockstep-proxy"}[1h])) unless count by (cluster) (up{job="lockstep-proxy"}))
         for: 1m
         labels: {severity: critical}
         annotations:

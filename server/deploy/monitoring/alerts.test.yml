@@ -525,12 +525,13 @@ tests:
       - {series: 'up{cluster="x",instance="b",job="lockstep-proxy"}', values: 0+0x5}
       - {series: 'up{cluster="y",instance="a",job="lockstep-proxy"}', values: 0+0x5}
       - {series: 'up{cluster="y",instance="b",job="lockstep-proxy"}', values: 1+0x5}
+      - {series: 'up{cluster="z",instance="a",job="lockstep-proxy"}', values: 1 stale}
     alert_rule_test:
       - {alertname: LockstepAllProxiesDown, eval_time: 0m, exp_alerts: []}
     promql_expr_test:
       - expr: 'count without (alertname, alertstate, severity) (ALERTS{alertname="LockstepAllProxiesDown",alertstate="firing"})'
-        eval_time: 1m
-        exp_samples: [{labels: '{cluster="x"}', value: 1}]
+        eval_time: 3m
+        exp_samples: [{labels: '{cluster="x"}', value: 1}, {labels: '{cluster="z"}', value: 1}]
 
   - interval: 1m
     input_series:
