@@ -109,7 +109,7 @@ func (e *Elector) NewJob(scheduler gocron.Scheduler, name string, schedule gocro
 }
 
 // Close waits for the runs of [Elector.NewJob], and then resigns. Shut the scheduler down first, which cancels them and
-// waits for other jobs.
+// waits for other jobs. If Shutdown or an earlier StopJobs has failed, those may still be running, so exit without Close.
 func (e *Elector) Close() {
 	e.running.Lock()
 	defer e.running.Unlock()

@@ -5,6 +5,7 @@ package gocronlock_test
 import (
 	"bufio"
 	"context"
+	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -41,17 +42,21 @@ func runScheduler(ctx context.Context, client *lockstep.Client) error {
 	if err != nil {
 		return err
 	}
-	defer elector.Close()
 	scheduler, err := gocron.NewScheduler(gocron.WithDistributedElector(elector))
 	if err != nil {
+		elector.Close()
 		return err
 	}
-	defer scheduler.Shutdown()
 	if _, err := elector.NewJob(scheduler, "report", gocron.CronJob("*/10 * * * * *", true), report); err != nil {
-		return err
+		elector.Close()
+		return errors.Join(err, scheduler.Shutdown())
 	}
 	scheduler.Start()
 	<-ctx.Done()
+	if err := scheduler.Shutdown(); err != nil {
+		return err // A job may still be running, so exit without closing the elector or the client.
+	}
+	elector.Close()
 	return nil
 }
 
@@ -84,10 +89,47 @@ func runSnippets(t *testing.T, client *lockstep.Client) {
 }
 
 func TestReadmeProgramDoesNotReleaseARunningJob(t *testing.T) {
-	client, _ := setUp(t)
-	program := filepath.Join(t.TempDir(), "program")
 	source := string(must(os.ReadFile("internal/readme/main.go")))
 	source = strings.Replace(source, `fence", fence)`, `fence", fence); time.Sleep(time.Minute)`, 1)
+	expectLockOutlastsShutdown(t, source, "/ls/shop-jobs/refresh")
+}
+
+const electorProgram = `package main
+
+import (
+	"context"
+	"errors"
+	"os"
+	"os/signal"
+	"time"
+
+	"github.com/go-co-op/gocron/v2"
+
+	"lockstep"
+	"lockstep/gocronlock"
+)
+
+var report = gocron.NewTask(func() { os.Stdout.WriteString("running\n"); time.Sleep(time.Minute) })
+
+func main() {
+	ctx, _ := signal.NotifyContext(context.Background(), os.Interrupt)
+	client, _ := lockstep.New(lockstep.Config{})
+	if runScheduler(ctx, client) == nil {
+		client.Close()
+	}
+}
+`
+
+func TestReadmeElectorDoesNotResignDuringADirectlyAddedJob(t *testing.T) {
+	snippet := regexp.MustCompile("(?s)func runScheduler.*?\n}\n").Find(must(os.ReadFile("README.md")))
+	direct := strings.Replace(string(snippet), `elector.NewJob(scheduler, "report", `, "scheduler.NewJob(", 1)
+	expectLockOutlastsShutdown(t, electorProgram+direct, "/ls/shop/scheduler")
+}
+
+// expectLockOutlastsShutdown interrupts a program once its job has printed a line, and checks the lock after its exit.
+func expectLockOutlastsShutdown(t *testing.T, source, name string) {
+	client, _ := setUp(t)
+	program := filepath.Join(t.TempDir(), "program")
 	expect(t, os.WriteFile(program+".go", []byte(source), 0o600), nil)
 	expect(t, exec.Command("go", "build", "-o", program, program+".go").Run(), nil)
 
@@ -100,7 +142,7 @@ func TestReadmeProgramDoesNotReleaseARunningJob(t *testing.T) {
 	must(output.ReadString('\n'))
 	expect(t, process.Process.Signal(os.Interrupt), nil)
 	process.Wait()
-	if must(client.Get(background, "/ls/shop-jobs/refresh")).HolderCount != 1 {
+	if must(client.Get(background, name)).HolderCount != 1 {
 		t.Fatal("the program released the lock of a job that outlasted gocron's stop timeout")
 	}
 }
