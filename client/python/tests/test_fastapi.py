@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import sys
+import threading
 import time
 import typing
 from typing import Annotated, Any
@@ -50,17 +51,54 @@ async def assert_burst_is_served(app: FastAPI, client: Client) -> None:
     assert all(await requests)
 
 
+def guides_dependency() -> Any:
+    names: dict[str, Any] = {"lockstep": lockstep}
+    exec(example("async def encoder("), names)
+    return Depends(names["encoder"])
+
+
 async def test_dependency_serves_more_requests_than_threads(lockstep_client: Client) -> None:
-    names: dict[str, Any] = {"lockstep": lockstep, "client": lockstep_client}
-    exec(example("def encoder()"), names)
     app = FastAPI()
 
     @app.post("/")
-    def encode(hold: Annotated[AsyncHold, Depends(names["encoder"])]) -> int:
-        time.sleep(0.01)
+    async def encode(hold: Annotated[AsyncHold, guides_dependency()]) -> int:
+        await asyncio.sleep(0.01)
         return hold.fence
 
     await assert_burst_is_served(app, lockstep_client)
+
+
+async def test_dependency_refuses_a_route_that_runs_on_a_thread(lockstep_client: Client) -> None:
+    app = FastAPI()
+
+    @app.post("/")
+    def encode(hold: Annotated[AsyncHold, guides_dependency()]) -> int:
+        return hold.fence
+
+    with pytest.raises(TypeError, match="async def"):
+        await post(app, "/")
+
+
+async def test_decorated_route_keeps_its_lock_after_a_cancellation(lockstep_client: Client) -> None:
+    app = FastAPI()
+    started = threading.Event()
+    finish = threading.Event()
+
+    @app.post("/")
+    @lockstep_client.lock(NAME)
+    def encode() -> None:
+        started.set()
+        finish.wait(30)
+
+    request = asyncio.create_task(post(app, "/"))
+    assert await asyncio.to_thread(started.wait, 30)
+    request.cancel()  # As uvicorn does after its graceful shutdown's timeout.
+    await asyncio.wait([request], timeout=1)
+    try:
+        assert lockstep_client.lock(NAME).try_acquire() is None
+    finally:
+        finish.set()
+    await asyncio.wait([request])
 
 
 async def test_decorated_route_serves_more_requests_than_threads(lockstep_client: Client) -> None:

@@ -54,7 +54,7 @@ def install(replica: Path) -> None:
     for name, hourly, faster in [
         ("report.py", "3600", str(PERIOD)),
         # A crontab has no seconds. These ticks are not aligned, and send several duplicates per period.
-        ("tasks.py", "crontab(minute=0)", "PERIOD / 2"),
+        ("tasks.py", "crontab(minute=0)", str(PERIOD / 2)),
         ("scheduler.py", "minute=0", "second=f'*/{PERIOD}'"),
     ]:
         code = example(f"# {name}")
@@ -83,6 +83,23 @@ def test_hourly_and_daily_jobs_fit_the_documented_policy(tmp_path: Path) -> None
     daily = "day = 1\nsend_report = lambda: print('daily')\n" + example("min_hold=86_400")
     output = subprocess.check_output([sys.executable, "-c", hourly + daily], cwd=tmp_path, text=True)
     assert output.split() == ["hourly", "daily"]
+
+
+@pytest.mark.parametrize("periods_held", [3, 1], ids=["hourly", "daily"])
+def test_duplicate_that_outlasts_the_min_hold_is_skipped(tmp_path: Path, periods_held: int) -> None:
+    (tmp_path / "shop.py").write_text(
+        "rows_of = lambda period: [period]\nwrite = lambda row, fence: print(row)"
+    )
+    report = example("# report.py").replace("3600", "1").replace("3 * PERIOD", str(periods_held))
+    duplicate = f"""
+current_period = lambda: 0
+run_report(0)
+time.sleep({periods_held} + 1)
+current_period = lambda: {periods_held}
+run_report(0)
+"""
+    output = subprocess.check_output([sys.executable, "-c", report + duplicate], cwd=tmp_path, text=True)
+    assert output.split() == ["0"]
 
 
 @pytest.mark.timeout(300)
