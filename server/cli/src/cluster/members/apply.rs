@@ -3,11 +3,14 @@
 use std::time::Instant;
 
 use lockstep_client::Error;
-use lockstep_client::admin::{MemberInfo, MembersInfo, MembershipChange, change_members, transfer_leader};
-use lockstep_inspect::cluster::Cluster;
+use lockstep_client::admin::{
+    MemberInfo, MembersInfo, MembershipChange, change_members, status_of, transfer_leader,
+};
+use lockstep_inspect::cluster::{Cluster, SHORT_TIMEOUT};
 use lockstep_inspect::status;
 use lockstep_wire::{NodeId, Status};
 
+use super::Failure;
 use super::view::CellView;
 use crate::output::print_stderr;
 
@@ -36,7 +39,7 @@ pub(crate) async fn apply_to_cell(
     view: &CellView,
     request: &MembershipChange,
     wait_deadline: Instant,
-) -> Result<(), Error> {
+) -> Result<(), Failure> {
     let cell = view.cell;
     let deadline = Instant::now() + cluster.timeout;
     let mut conflict_deadline = wait_deadline.max(Instant::now() + status::SETTLE_TIME);
@@ -45,6 +48,10 @@ pub(crate) async fn apply_to_cell(
     // A leader needs a moment to reach a node that was just added.
     let quiet_until = Instant::now() + 2 * status::SETTLE_TIME;
     loop {
+        // A learner's disk can fill up while the leader waits for it to catch up.
+        if unknown.is_none() {
+            check_space(cluster, view, request).await?;
+        }
         let (deadline, error) = match try_once(cluster, view, request).await {
             Ok(Attempt::Done) => return Ok(()),
             Ok(Attempt::LeadershipTransferred) => {
@@ -77,14 +84,30 @@ pub(crate) async fn apply_to_cell(
                 unknown = Some(error.clone());
                 (deadline, error)
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         };
         if Instant::now() >= deadline {
             // An earlier attempt may still commit.
-            return Err(unknown.unwrap_or(error));
+            return Err(unknown.unwrap_or(error).into());
         }
         tokio::time::sleep(status::RETRY_INTERVAL).await;
     }
+}
+
+/// Refuses to promote a learner that is out of disk space. One that does not respond passes, because this
+/// host may reach only a forwarded port.
+async fn check_space(cluster: &Cluster, view: &CellView, request: &MembershipChange) -> Result<(), String> {
+    let MembershipChange::Promote { node, .. } = *request else { return Ok(()) };
+    let Some(learner) = view.member(node).filter(|member| !member.is_voter) else { return Ok(()) };
+    let reply =
+        status_of(&learner.client_address, cluster.id, view.cell, SHORT_TIMEOUT, &cluster.credentials).await;
+    if reply.is_ok_and(|status| status.node == node && (status.is_low_on_space || status.is_disk_full)) {
+        return Err(format!(
+            "cell {}: node {node} is out of disk space; free some before it is promoted",
+            view.cell
+        ));
+    }
+    Ok(())
 }
 
 enum Attempt {

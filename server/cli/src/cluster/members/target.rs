@@ -263,9 +263,6 @@ impl Target {
             if let Some(reason) = join_error(&view.members, info, own.role) {
                 return Err(Failure::Refused(reason));
             }
-            if own.is_low_on_space || own.is_disk_full {
-                return Err(Failure::Refused(format!("node {} is out of disk space; free some", self.node)));
-            }
             if own.access_checksum != view.access_checksum {
                 return Err(Failure::Refused(format!(
                     "node {} has other `admins` or another deny-list than node {}; copy `admins` and \

@@ -232,9 +232,10 @@ fn voter_is_not_removed_if_the_quorum_would_need_a_full_disk() {
     // The WAL has not needed a new segment yet.
     cli.eventually("health", 1, "node 2 is out of disk space");
     cli.fails("members remove 3", 70, "node 2 is out of disk space");
-    // Like the rerun of a move whose targets have all joined.
+    // A rerun whose targets already vote has nothing to refuse.
     let targets = cluster.nodes.iter().map(|node| node.client.to_string()).collect::<Vec<_>>().join(",");
-    cli.fails(&format!("cells move 0 --to {targets}"), 70, "node 2 is out of disk space");
+    cli.ok(&format!("cells move 0 --to {targets}"));
+    cli.ok("members promote 2");
     wait_until("the disk of node 2 is full", 3 * WAIT_TIMEOUT, || {
         let mut second = Connection::open_with(cluster.nodes[1].client, CELL, None).expect("node 2 runs");
         let mut filler = Filler::new(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT), CELL).ok()?;
@@ -251,6 +252,37 @@ fn voter_is_not_removed_if_the_quorum_would_need_a_full_disk() {
     cli.fails("members wait --timeout 3s", 70, "node 2 is out of disk space");
     cli.prints("members remove 2", "permanently removed");
     cli.eventually("lock /ls/space/new -- true", 0, "");
+}
+
+#[test]
+fn learner_with_a_full_disk_is_not_promoted() {
+    let mut cluster = Cluster::format(1, SINGLE_CELL, SLOW_ELECTIONS);
+    let disk = match SmallDisk::mount(&cluster.directory.path().canonicalize().expect("the path exists")) {
+        Ok(disk) => disk,
+        Err(reason) => return lockstep_local::skip(format!("cannot mount a small disk ({reason})")),
+    };
+    let cli = Cli::of(&cluster);
+    cluster.start_all();
+    let learner = cluster.add_node(SLOW_ELECTIONS);
+    let address = cluster.nodes[learner].client;
+    cli.eventually(&format!("members add {address}"), 0, "added as a learner");
+    cluster.kill(learner);
+    assert!(cli.command("cp").args(["-a", "data-2"]).arg(disk.file("data")).status().unwrap().success());
+    cli.write("node-2.toml", &cli.read("node-2.toml").replace("data-2", "disk/data"));
+    cluster.processes[learner] = Some(disk.spawn("serve --config DISK/../node-2.toml"));
+    cluster.await_caught_up(learner, CELL);
+    wait_until("the learner reports a full disk", WAIT_TIMEOUT, || {
+        disk.fill();
+        cli.run("status").contains("disk full").then_some(())
+    });
+
+    let replace = format!("members replace 1 {address}");
+    for line in ["members promote 2", &replace, &format!("cells move 0 --to {address}")] {
+        cli.fails(line, 70, "node 2 is out of disk space");
+    }
+    assert_eq!(cli.voters(0), [1]);
+    disk.free();
+    cli.eventually(&replace, 0, "node 2 replaced node 1");
 }
 
 #[test]
