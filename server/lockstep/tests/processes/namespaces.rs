@@ -109,6 +109,24 @@ async fn move_that_cannot_drain_names_the_cause_and_loses_no_hold() {
     assert!(client.check(JOB, guard.token().unwrap(), None).await.unwrap().is_current);
 }
 
+#[test]
+fn move_is_refused_for_a_min_hold_but_not_for_a_lock_delay() {
+    let cluster = start_cluster(1, layout(2, 2));
+    let cli = Cli::of(&cluster);
+    let _holder = cli.spawn(&format!("lock {JOB} --lock-delay 60s --min-hold 1s -- sleep 300"));
+    cli.await_count(JOB, "holders_total", 1);
+    cli.ok("namespace move pay --to-cell 1");
+
+    let mut job = cli.spawn(&format!("lock {JOB} --min-hold 1h -- sleep 300"));
+    cli.await_count(JOB, "holders_total", 1);
+    cli.fails(
+        "namespace move pay --to-cell 0 --drain-timeout 3s",
+        70,
+        "min-hold on /ls/pay/job lasts another",
+    );
+    assert!(job.is_running());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn target_refuses_a_move_from_a_cell_with_another_policy() {
     let (_cluster, client) = start().await;

@@ -137,17 +137,18 @@ impl Cell {
         false
     }
 
-    /// Describes a lease or delay that outlasts the timeout. One that the bounded scan misses aborts the move
-    /// at its deadline.
+    /// Describes a lease, delay or min-hold that outlasts the timeout. One that the bounded scan misses
+    /// aborts the move at its deadline.
     fn find_blocker(&self, namespace: &str, timeout_ms: u32) -> Option<String> {
         let start = self.table.scanned();
         let locks = self.table.locks_in(namespace, "");
         locks.take_while(|_| self.table.scanned() - start < 4 * RECORDS_PER_PAGE).find_map(|(name, lock)| {
             let leases = lock.holders().filter(|holder| holder.acquire_id == RequestId::LEASE);
             let leases = leases.map(|lease| (lease.left_ms, Some(lease.client_id)));
-            let (left_ms, owner) = leases.chain(lock.delays().map(|delay| (delay.left_ms, None))).max()?;
+            let (left_ms, owner) = leases.chain([(lock.delay_after_release_ms(), None)]).max()?;
             (left_ms > timeout_ms).then(|| {
-                let blocker = owner.map_or("a delay".to_owned(), |owner| format!("the lease of {owner:?}"));
+                let blocker =
+                    owner.map_or("a delay or min-hold".to_owned(), |owner| format!("the lease of {owner:?}"));
                 format!(
                     "{blocker} on {name} lasts another {left_ms} ms, beyond the timeout of {timeout_ms} ms"
                 )
