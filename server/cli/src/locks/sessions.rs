@@ -157,13 +157,16 @@ async fn end(client: &Client, session: SessionName, is_json: bool) -> Result<u8,
         ));
     }
     let ended = client.end_session(session).await?;
+    if ended.is_none() {
+        print_stderr(&format!("if {session} is a lease, it is not affected; see `lockstep revoke --help`"));
+    }
     if is_json {
         let (released, total) = ended.map_or((Vec::new(), None), |it| (it.released, Some(it.released_total)));
         print(
             &json!({ "session": session.to_string(), "released_total": total, "released": released })
                 .to_string(),
         );
-        return Ok(0);
+        return Ok(if total.is_some() { 0 } else { exit::STALE });
     }
     let Some(ended) = ended else { return Ok(report_not_found(session)) };
     print(&match ended {

@@ -336,6 +336,14 @@ fn locks_and_sessions_can_be_listed_and_revoked() {
     expect_exit(waiter, LOST, "");
     assert!(cli.run(&format!("sessions end {next}")).stdout.contains("not found"));
     assert_eq!(cli.ok("list /ls/demo --json"), "");
+
+    cli.ok(&format!("lease acquire {NAME} --ttl 5m --key-file key"));
+    let lock = cli.json(&format!("get {NAME}"));
+    let lease = lock["holders"][0]["session"].as_str().expect("the lease holds the lock");
+    for format in [" --json", ""] {
+        cli.expect(&format!("sessions end {lease}{format}"), 1, "is a lease, it is not affected");
+    }
+    cli.ok("lease release --key-file key");
 }
 
 /// The command has not started, so only the queue position is lost.
