@@ -5,6 +5,7 @@ mod mistakes;
 mod relay;
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -199,6 +200,29 @@ fn backups_are_complete_or_absent_when_the_store_fails() {
         "",
     );
     operator.expect("snapshot inspect s3://bank/offline", 0, "leases 16640");
+}
+
+#[test]
+fn save_dies_of_sigint_if_the_store_stalls_after_the_upload() {
+    let files = directory();
+    let address = free_port();
+    let _store = s3::start(files.path(), address, &[]);
+    let (relay, faults) = relay::start(address);
+    let cluster = Cluster::start(1);
+    let operator = Operator::new(&cluster, &format!("http://{relay}"));
+    let save = "snapshot save s3://bank/series/ --keep 1";
+    operator.expect(save, 0, "saved");
+    for request in [".verified", "?delete"] {
+        *faults.stall_at.lock().unwrap() = Some(request);
+        let mut saving = operator.spawn(save);
+        faults.await_stall();
+        saving.signal(Signal::INT);
+        let status = saving.wait(WAIT_TIMEOUT).expect("the signal ends the command");
+        assert_eq!(status.signal(), Some(Signal::INT.as_raw()), "{request}: {}", saving.stderr());
+        faults.is_stalled.store(false, Ordering::SeqCst);
+    }
+    operator.expect(save, 0, "deleted");
+    assert_eq!(operator.list("series").len(), 1);
 }
 
 #[test]

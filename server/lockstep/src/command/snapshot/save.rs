@@ -265,17 +265,21 @@ async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Fa
                 };
                 let (summaries, bytes) =
                     write_backup(args, Some(series.url(next)), &header, &nodes, write).await?;
-                series.mark_verified(next).await?;
+                unless_interrupted(series.mark_verified(next), "the new backup may be listed as unverified")
+                    .await??;
                 let progress = contents(&header, &summaries).progress();
                 (Entry { progress, bytes, ..next }, summaries)
             }
         };
     let file = series.url(entry).to_string();
     let deleted = match args.keep {
-        Some(keep) => series.prune(entry, keep).await.map_err(|error| {
-            let message = format!("cannot delete old backups: {}; the newest is {file}", error.message);
-            StoreError { message, ..error }
-        })?,
+        Some(keep) => {
+            let pruned = unless_interrupted(series.prune(entry, keep), "old backups may remain").await?;
+            pruned.map_err(|error| {
+                let message = format!("cannot delete old backups: {}; the newest is {file}", error.message);
+                StoreError { message, ..error }
+            })?
+        }
         None => Vec::new(),
     };
     Ok(Saved { header, file, summaries, entry: Some(entry), deleted })
@@ -318,6 +322,15 @@ async fn write_backup(
         output.discard().await;
     }
     saved
+}
+
+/// Runs a step that follows an upload, whose signal handlers stay installed and would swallow the signals.
+async fn unless_interrupted<T>(step: impl Future<Output = T>, outcome: &str) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        Ok(code) = interrupted() => Err(Failure { message: format!("interrupted; {outcome}"), code }),
+        result = step => Ok(result),
+    }
 }
 
 /// Waits for SIGINT or SIGTERM, and returns the exit code for it.

@@ -2,8 +2,8 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use crate::support::{WAIT_TIMEOUT, wait_until};
 pub(super) struct Faults {
     /// If not 0, a request stalls once it has passed this many bytes.
     pub(super) stall_after: AtomicUsize,
+    /// The next request whose first line contains this text stalls.
+    pub(super) stall_at: Mutex<Option<&'static str>>,
     pub(super) is_stalled: AtomicBool,
     /// Flips a bit in the next large response.
     pub(super) corrupts: AtomicBool,
@@ -73,7 +75,11 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, is_request: bool, faults: &
         if !is_request && total > 1 << 20 && faults.corrupts.swap(false, Ordering::SeqCst) {
             buffer[0] ^= 1;
         }
-        if is_request && (1..total).contains(&faults.stall_after.load(Ordering::SeqCst)) {
+        let is_in_first_line = |text: &mut &str| {
+            String::from_utf8_lossy(&buffer[..count]).lines().next().is_some_and(|line| line.contains(*text))
+        };
+        let is_selected = is_request && faults.stall_at.lock().unwrap().take_if(is_in_first_line).is_some();
+        if is_selected || is_request && (1..total).contains(&faults.stall_after.load(Ordering::SeqCst)) {
             faults.stall_after.store(0, Ordering::SeqCst);
             faults.is_stalled.store(true, Ordering::SeqCst);
             wait_until("the stall is lifted", 3 * WAIT_TIMEOUT, || {
