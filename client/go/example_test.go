@@ -186,7 +186,7 @@ func ExampleClient_Partitions() {
 			if err != nil {
 				return err
 			}
-			if err := consumeBatch(ctx, p.Index(), fence); err != nil && !errors.Is(err, ctx.Err()) {
+			if err := consumeBatch(ctx, p.Index(), fence); err != nil && ctx.Err() == nil {
 				return err
 			}
 		}

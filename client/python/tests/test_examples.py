@@ -40,6 +40,19 @@ async def test_async_write_is_cancelled_at_a_loss(server: Server) -> None:
         await eval(code, {"lockstep": lockstep, "row": 1, "write": write})
 
 
+@pytest.mark.anyio
+async def test_async_example_leaves_other_tasks_their_locks(server: Server) -> None:
+    others = []
+
+    async def write(row: int, fence: int) -> None:
+        others.append(await names["client"].lock("/ls/shop/other").acquire())
+
+    names: dict[str, Any] = {"lockstep": lockstep, "row": 1, "write": write}
+    await eval(compile(example("await write"), "example", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    assert others[0].held
+    await others[0].release()
+
+
 def test_report_is_sent_once(server: Server) -> None:
     reports = []
     for day in ("2026-01-01", "2026-01-01", "2026-01-02"):

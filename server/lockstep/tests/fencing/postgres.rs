@@ -51,7 +51,7 @@ fn postgres_rejects_a_stale_holder() {
     let overlap = r#"sql -c BEGIN -c "SELECT lockstep_fence('/ls/bank/account', 1)" \
         -c '\! PGOPTIONS=--lock_timeout=50 psql -v fence=2 -f record.sql 2>&1'"#;
     assert!(shell.run(1, overlap).unwrap().contains("lock timeout"));
-    // The fence is recorded even if the client rolls back what it was not told to commit.
+    // The fence is recorded even if the client rolls back unless the script commits.
     shell.run(3, "sql -v AUTOCOMMIT=off -f record.sql").unwrap();
     shell.assert_fails(2, "balance=99; write", "stale fence");
 
