@@ -221,15 +221,6 @@ def take_turns(worker, ids, timeout=TIMEOUT):
 
 @batching
 def test_more_waiters_than_descriptors_all_get_their_lock(cluster, start, name):
-    contend_without_descriptors(cluster, start, name, held_seconds=2)
-
-
-@only("java")
-def test_waiter_keeps_its_connection_between_long_polls(cluster, start, name):
-    contend_without_descriptors(cluster, start, name, held_seconds=12)
-
-
-def contend_without_descriptors(cluster, start, name, held_seconds):
     ids = [f"c{i}" for i in range(300)]
     # Plaintext uses HTTP/1.1, so each waiter needs a connection.
     with cluster.development_server():
@@ -238,9 +229,9 @@ def contend_without_descriptors(cluster, start, name, held_seconds):
         worker.acquire("holder", name)
         burst(worker, (f"acquire {id} {name} exclusive forever" for id in ids))
         # The waiters use up the descriptors meanwhile.
-        time.sleep(held_seconds)
+        time.sleep(2)
         worker.release("holder")
-        # A long poll ends after 10 s, which could also end a stall.
+        # After 10 s, the long polls end and give up their connections, which could hide a stall.
         take_turns(worker, ids, timeout=8)
 
 

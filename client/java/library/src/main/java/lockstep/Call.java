@@ -199,13 +199,6 @@ final class Call implements AutoCloseable {
                 onErrorReply(proxy, exchange.connection, reply);
                 return null;
             }
-            // A waiter that gave up its connection might get no other, and would then block the lock's queue.
-            if (isQueued(reply) && exchange.sent.deadline().plus(Transport.TICK).hasPassed() && exchange.keepConnection()) {
-                onSuccess();
-                attemptStart = Deadline.now();
-                sendOn(proxy, exchange.connection);
-                return null;
-            }
             if (method != Method.WATCH || !exchange.isStream()) {
                 close();
             }
@@ -244,13 +237,9 @@ final class Call implements AutoCloseable {
             onSuccess();
             attemptStart = Deadline.now();
             // A batch waits for no lock, so a waiter continues alone at once.
-            return isQueued(reply) ? null : reply;
+            return reply.has("outcome") && reply.text("outcome").equals("OUTCOME_QUEUED") ? null : reply;
         }
         return null;
-    }
-
-    private static boolean isQueued(Reply reply) {
-        return reply.has("outcome") && reply.text("outcome").equals("OUTCOME_QUEUED");
     }
 
     /** Returns whether the current attempt was sent in a batch. */
@@ -282,11 +271,6 @@ final class Call implements AutoCloseable {
             }
             return false;
         }
-        sendOn(proxy, connection);
-        return true;
-    }
-
-    private void sendOn(Proxy proxy, Connection connection) throws IOException {
         exchange = new Exchange(proxy.pool, connection);
         wasSent = true;
         exchange.send(proxy.post(method.path, transport.token(), encode()));
@@ -294,6 +278,7 @@ final class Call implements AutoCloseable {
         if (read.isLongPoll()) {
             leaveBatcher();
         }
+        return true;
     }
 
     private String encode() {

@@ -34,8 +34,8 @@ final class Connection {
     volatile SSLSocketFactory tlsSockets;
     /** When the dial started, and later when the connection became idle. Guarded by its pool. */
     Deadline since = Deadline.now();
-    /** Whether to close it after its current exchange. */
-    volatile boolean isRetired;
+    /** Whether to close it after its current exchange. Guarded by its pool. */
+    boolean isRetired;
 
     /** Blocks until the connection is ready or closed. {@code tls} is null for plaintext. */
     void open(String host, InetSocketAddress target, Supplier<SSLSocketFactory> tls, Deadline silentSince)

@@ -44,11 +44,6 @@ final class Exchange implements AutoCloseable {
         return response.isStream();
     }
 
-    /** Ends a complete exchange, and returns whether the caller may send another request on its connection. */
-    boolean keepConnection() {
-        return response.allowsReuse() && !connection.isRetired && ownsConnection.getAndSet(false);
-    }
-
     /** Returns false if the exchange had already ended. */
     boolean abort() {
         boolean wasOpen = ownsConnection.getAndSet(false);
