@@ -43,8 +43,8 @@ pub(crate) struct Tenants {
     streams: Ledger,
     /// The number of clients by principal. There are no more keys than the policy has principals.
     counts: BTreeMap<PrincipalId, usize>,
-    /// The sum of the cells' policy versions.
-    policy_versions: u64,
+    /// The sum of the versions and checksums of the cells' policies.
+    policies_sum: u64,
     sweep_due: Option<Time>,
 }
 
@@ -56,7 +56,7 @@ impl Tenants {
             sockets_len: 0,
             streams: Ledger::new(FORWARDED_MAX),
             counts: BTreeMap::new(),
-            policy_versions: 0,
+            policies_sum: 0,
             sweep_due: None,
         }
     }
@@ -116,8 +116,9 @@ impl Tenants {
 
     /// Applies new policies to the open connections. Returns those to close. Call about once a second.
     pub(crate) fn poll_locked_out(&mut self, cells: &BTreeMap<CellId, Cell>, now: Time) -> Vec<ConnectionId> {
-        let versions = cells.values().map(|cell| cell.table().policy_id().version).fold(0, u64::wrapping_add);
-        if std::mem::replace(&mut self.policy_versions, versions) != versions {
+        let ids = cells.values().map(|cell| cell.table().policy_id());
+        let sum = ids.flat_map(|id| [id.version, id.checksum]).fold(0, u64::wrapping_add);
+        if std::mem::replace(&mut self.policies_sum, sum) != sum {
             self.recount(cells);
             self.sweep_due = Some(now + LOCK_OUT_DELAY);
         }

@@ -69,7 +69,9 @@ impl PolicyState {
     pub(crate) fn apply(&mut self, part: &PolicyPart<'_>) {
         let offset = part.offset as usize;
         let fits = offset <= self.staged.len() && offset + part.bytes.len() <= POLICY_BYTES_MAX;
-        if part.id.version <= self.id.version || !fits {
+        // The highest version has no successor, so it replaces itself. No admin can then make a policy permanent.
+        let is_newer = part.id.version > self.id.version || part.id.version == u64::MAX;
+        if !is_newer || !fits {
             return;
         }
         self.staged.truncate(offset);

@@ -374,6 +374,19 @@ fn stale_incomplete_or_malformed_policy_changes_nothing() {
     }
 }
 
+/// Otherwise a stolen admin key could make its own policy permanent.
+#[test]
+fn policy_with_the_highest_version_can_be_replaced() {
+    let mut harness = Harness::with_policy(1, &tenants());
+    let ops = harness.login("cert:ops");
+    for policy in [tenants(), without_shop_grant()] {
+        let encoded = policy.encode();
+        let part = PolicyPart::split(u64::MAX, &encoded).next().unwrap();
+        assert_eq!(harness.status_of(ops, upload(part)), "OK");
+        assert_eq!(harness.cell(1).table().policy(), Some(&policy));
+    }
+}
+
 #[test]
 fn waits_of_every_kind_of_admin_survive_a_new_policy_and_a_new_term() {
     let mut harness = Harness::with_admins(&["cert:root", &TokenHash::of(b"token:root").to_string()]);
