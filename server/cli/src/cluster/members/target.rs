@@ -263,6 +263,10 @@ impl Target {
             if let Some(reason) = join_error(&view.members, info, own.role) {
                 return Err(Failure::Refused(reason));
             }
+            // Each promotion checks this again, but by then a move may be too far along to be aborted.
+            if !view.is_voter(self.node) && (own.is_low_on_space || own.is_disk_full) {
+                return Err(Failure::Refused(format!("node {} is out of disk space; free some", self.node)));
+            }
             if own.access_checksum != view.access_checksum {
                 return Err(Failure::Refused(format!(
                     "node {} has other `admins` or another deny-list than node {}; copy `admins` and \

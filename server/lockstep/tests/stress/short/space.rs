@@ -277,7 +277,8 @@ fn learner_with_a_full_disk_is_not_promoted() {
     });
 
     let replace = format!("members replace 1 {address}");
-    for line in ["members promote 2", &replace, &format!("cells move 0 --to {address}")] {
+    let move_cell = format!("cells move 0 --to {address}");
+    for line in ["members promote 2", &replace, &move_cell, &format!("{move_cell} --dry-run")] {
         cli.fails(line, 70, "node 2 is out of disk space");
     }
     assert_eq!(cli.voters(0), [1]);
