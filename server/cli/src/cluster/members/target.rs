@@ -257,14 +257,16 @@ impl Target {
     /// Checks that a formatted node is ready to join `cells`, which it must host.
     pub(crate) async fn check(&self, cluster: &Cluster, cells: &[CellView]) -> Result<(), Failure> {
         let State::Formatted(info) = &self.state else { return Ok(()) };
+        let is_voter = cells.iter().any(|view| view.is_voter(self.node));
         for view in cells {
             let own = status_of(&self.endpoint, cluster.id, view.cell, cluster.timeout, &cluster.credentials)
                 .await?;
             if let Some(reason) = join_error(&view.members, info, own.role) {
                 return Err(Failure::Refused(reason));
             }
-            // Each promotion checks this again, but by then a move may be too far along to be aborted.
-            if !view.is_voter(self.node) && (own.is_low_on_space || own.is_disk_full) {
+            // Each promotion checks this again, but by then a move may be too far along to be aborted. Once
+            // the node votes anywhere, the remaining steps may be what ends an outage.
+            if !is_voter && (own.is_low_on_space || own.is_disk_full) {
                 return Err(Failure::Refused(format!("node {} is out of disk space; free some", self.node)));
             }
             if own.access_checksum != view.access_checksum {
