@@ -151,7 +151,7 @@ def start_runtime():
     wait("containerd is ready", lambda: "Server" in run("ctr version", None))
     run("mkdir -p pause/root && cc -static -x c -o pause/root/pause -", input="#include <unistd.h>\nint main() { pause(); }")
     load_image("pause", f"{REGISTRY}/pause:1", "/pause")
-    load_image("image", f"{REGISTRY}/lockstep:{run('lockstep --version').split()[-1]}", "lockstep")
+    load_image("image", f"{REGISTRY}/lockstep:{run('lockstep --version').split()[1]}", "lockstep")
     load_image("image", f"{REGISTRY}/lockstep:next", "lockstep")
     load_roll_image()
 

@@ -35,7 +35,7 @@ pub(crate) fn definition() -> clap::Command {
         connection.get_arguments().map(|option| option.clone().global(false).env(None).default_value(None));
     let root = Command::augment_subcommands(clap::Command::new("lockstep"))
         .about("A distributed lock and leader-election service")
-        .version(env!("CARGO_PKG_VERSION"))
+        .version(concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_REVISION"), ")"))
         .args(options)
         .subcommand_required(true)
         .arg_required_else_help(true);

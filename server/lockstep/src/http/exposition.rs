@@ -29,12 +29,6 @@ use prometheus_client::registry::Registry;
 
 pub(super) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The commit that this binary was built from, if the build set `LOCKSTEP_REVISION`.
-const REVISION: &str = match option_env!("LOCKSTEP_REVISION") {
-    Some(revision) => revision,
-    None => "unknown",
-};
-
 type Labels = Vec<(&'static str, String)>;
 
 /// Renders all of a node's metrics. `namespaces` is `None` if the scrape's credentials are unusable.
@@ -77,7 +71,7 @@ impl Collector for NodeCollector {
         let out = &mut encoder;
         let build = vec![
             ("version", env!("CARGO_PKG_VERSION").to_owned()),
-            ("revision", REVISION.to_owned()),
+            ("revision", env!("BUILD_REVISION").to_owned()),
             ("level", lockstep_wire::Levels::RELEASED.max.to_string()),
             ("io", self.handle.backend.to_string()),
         ];

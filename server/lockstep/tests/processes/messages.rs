@@ -126,6 +126,21 @@ fn unlock_points_to_revoke() {
 }
 
 #[test]
+fn version_names_the_checked_out_commit() {
+    let git = std::process::Command::new("git").args(["--git-dir=../../.git", "rev-parse", "HEAD"]).output();
+    let head = git.ok().filter(|output| output.status.success());
+    let head = head.map_or("unknown".to_owned(), |output| String::from_utf8(output.stdout).unwrap());
+    let given = std::env::var("LOCKSTEP_REVISION").ok().filter(|revision| !revision.is_empty());
+    let expected = given.unwrap_or(head);
+
+    let (status, stdout, _) = run(["--version"]);
+    assert!(status.success());
+    let revision = stdout.strip_prefix(concat!("lockstep ", env!("CARGO_PKG_VERSION"), " (")).expect(&stdout);
+    let revision = revision.strip_suffix(")\n").expect(&stdout);
+    assert!(!revision.is_empty() && expected.starts_with(revision), "{stdout} does not name {expected}");
+}
+
+#[test]
 fn help_command_prints_the_same_as_the_option() {
     for (command, option) in [
         ("help", "--help"),
