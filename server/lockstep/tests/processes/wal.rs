@@ -83,19 +83,24 @@ fn verify_works_during_writes() {
     let stop = AtomicBool::new(false);
     let outputs = std::thread::scope(|scope| {
         scope.spawn(|| worker.run(connect(&cluster, CELL), &stop));
-        let outputs = [(); 20].map(|()| cli.run("wal verify data-1 --json"));
+        let outputs = [(); 20]
+            .map(|()| ["verify", "inspect"].map(|name| cli.run(&format!("wal {name} data-1 --json"))));
         stop.store(true, Ordering::Relaxed);
         outputs
     });
-    let mut last = 0;
-    for output in outputs {
-        assert!(output.code == Some(0) && output.json()["ok"] == true, "{output:?}");
-        let records = number(&output.json()["records"]);
-        assert!(records >= last, "{records} records after {last}");
-        last = records;
+    // The number of records falls whenever a segment is recycled, so only the last LSN shows the progress.
+    let last_lsn = |report: Value| number(&report["shards"][0]["last_lsn"]);
+    let mut previous = 0;
+    for [verified, inspected] in outputs {
+        assert!(verified.code == Some(0) && verified.json()["ok"] == true, "{verified:?}");
+        assert!(number(&verified.json()["records"]) > 0, "{verified:?}");
+        assert_eq!(inspected.code, Some(0), "{inspected:?}");
+        let lsn = last_lsn(inspected.json());
+        assert!(lsn >= previous, "LSN {lsn} after {previous}");
+        previous = lsn;
     }
-    let records = number(&cli.json("wal verify data-1")["records"]);
-    assert!(records > last.max(worker.acknowledged()), "{records} records after {last}");
+    let lsn = last_lsn(cli.json("wal inspect data-1"));
+    assert!(lsn > previous.max(worker.acknowledged()), "LSN {lsn} after {previous}");
 }
 
 #[test]
