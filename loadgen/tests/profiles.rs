@@ -328,8 +328,8 @@ fn http_clients_have_their_own_connections() {
     };
     let deploy = run("deploy --clients 100 --locks 150 --rate 100 --surge 200 --seconds 10 --ttl-ms 3000");
     assert_eq!(deploy.number("/operations/takeover/count"), 150.0);
-    // Each new process has two, and so may a writer that was idle until then.
-    assert!((200.0..=216.0).contains(&deploy.number("/handshakes/dials")));
+    // Each new process has one. The writers connected before the measurement.
+    assert_eq!(deploy.number("/handshakes/dials"), 100.0);
     let storm = run("storm --http --clients 100 --seconds 6 --ttl-ms 3000 --window-ms 300");
     assert_eq!(["/operations/return/count", "/handshakes/dials"].map(|it| storm.number(it)), [100.0; 2]);
     let pairs = run("pairs --http --seconds 1 --clients 16 --contended 0.5 --names 2");

@@ -47,7 +47,7 @@ pub(super) enum Profile {
     Capacity(capacity::Options),
     /// A rolling deploy behind proxies: 200,000 sessions hand their locks to new ones, at 33,000 writes/s.
     ///
-    /// With --proxy, each process has its own connections to a real proxy. The defaults are then 1,000
+    /// With --proxy, each process has its own connection to a real proxy. The defaults are then 1,000
     /// sessions, 8 writers per cell, `--rate 500` and `--surge 650`.
     #[command(
         mut_arg("clients", |arg| arg.default_value_if("proxy", IsPresent, "1000")),

@@ -26,8 +26,8 @@ pub(crate) struct Options {
     #[arg(long, global = true, num_args = 0.., require_equals = true, value_delimiter = ',')]
     #[arg(value_name = "HOST:PORT", value_parser = query::endpoint)]
     pub(crate) proxy: Option<Vec<String>>,
-    /// Call the proxy as the Go, Java and Node.js libraries do, instead of with gRPC: JSON over HTTP, with
-    /// each client's own connections. `capacity` and `deploy` always do
+    /// Call the proxy as the Go and Node.js libraries do, instead of with gRPC: JSON over HTTP/2, with a
+    /// connection for each client. `capacity` and `deploy` always do
     #[arg(long, global = true, requires = "proxy")]
     pub(crate) http: bool,
     /// Worker threads of the local proxy [default: 1]

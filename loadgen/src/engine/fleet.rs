@@ -19,8 +19,8 @@ use crate::workload::load::Load;
 
 /// The generator's namespaces start with this.
 pub(crate) const NAMESPACE: &str = "load";
-/// Each has two connections, and old and new ones overlap in a rollout or a storm.
-const SOCKETS_PER_HTTP_CLIENT: u64 = 3;
+/// Each has one connection, but old and new ones overlap in a rollout or a storm.
+const SOCKETS_PER_HTTP_CLIENT: u64 = 2;
 
 /// The clients of a run that has yet to start.
 #[derive(Debug)]

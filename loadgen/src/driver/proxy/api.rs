@@ -86,40 +86,31 @@ impl From<Problem> for CallError {
     }
 }
 
-/// The connections of one client. Clones share them, and each opens with its first call.
-///
-/// Like the libraries, an HTTP client has a second connection for acquires, which then cannot delay its
-/// keep-alives.
+/// The connection of one client. Clones share it, and it opens with the first call.
 #[derive(Clone)]
 pub(super) struct Api {
-    urgent: Channel,
-    ordinary: Channel,
+    channel: Channel,
 }
 
 impl Api {
     pub(super) fn new(target: &Target) -> Api {
-        let urgent = Channel::new(target.clone());
-        let ordinary = match target.protocol {
-            Protocol::Http => Channel::new(target.clone()),
-            Protocol::Grpc => urgent.clone(),
-        };
-        Api { urgent, ordinary }
+        Api { channel: Channel::new(target.clone()) }
     }
 
     pub(super) fn grpc(&self) -> LockServiceClient<Channel> {
-        LockServiceClient::with_origin(self.urgent.clone(), self.urgent.target.origin.clone())
+        LockServiceClient::with_origin(self.channel.clone(), self.channel.target.origin.clone())
     }
 }
 
 macro_rules! methods {
-    ($($method:ident($request:ident) -> $reply:ident, $path:literal on $channel:ident;)*) => {
+    ($($method:ident($request:ident) -> $reply:ident, $path:literal;)*) => {
         impl Api {$(
             pub(super) async fn $method(&self, request: &v1::$request) -> Result<v1::$reply, CallError> {
-                if self.$channel.target.protocol == Protocol::Grpc {
+                if self.channel.target.protocol == Protocol::Grpc {
                     return Ok(self.grpc().$method(request.clone()).await?.into_inner());
                 }
                 let json = to_json(concat!("lockstep.v1.", stringify!($request)), request);
-                let reply = post(self.$channel.clone(), $path, json).await?;
+                let reply = post(self.channel.clone(), $path, json).await?;
                 from_json(concat!("lockstep.v1.", stringify!($reply)), &reply).map_err(CallError::temporary)
             }
         )*}
@@ -127,13 +118,13 @@ macro_rules! methods {
 }
 
 methods! {
-    open_session(OpenSessionRequest) -> OpenSessionResponse, "open-session" on urgent;
-    keep_alive(KeepAliveRequest) -> KeepAliveResponse, "keep-alive" on urgent;
-    get_session(GetSessionRequest) -> GetSessionResponse, "get-session" on urgent;
-    close_session(CloseSessionRequest) -> CloseSessionResponse, "close-session" on urgent;
-    acquire(AcquireRequest) -> AcquireResponse, "acquire" on ordinary;
-    release(ReleaseRequest) -> ReleaseResponse, "release" on urgent;
-    cancel(CancelRequest) -> CancelResponse, "cancel" on urgent;
+    open_session(OpenSessionRequest) -> OpenSessionResponse, "open-session";
+    keep_alive(KeepAliveRequest) -> KeepAliveResponse, "keep-alive";
+    get_session(GetSessionRequest) -> GetSessionResponse, "get-session";
+    close_session(CloseSessionRequest) -> CloseSessionResponse, "close-session";
+    acquire(AcquireRequest) -> AcquireResponse, "acquire";
+    release(ReleaseRequest) -> ReleaseResponse, "release";
+    cancel(CancelRequest) -> CancelResponse, "cancel";
 }
 
 fn to_json(type_name: &str, request: &impl Message) -> Vec<u8> {

@@ -2,7 +2,7 @@
 //!
 //! Each session sends its own keep-alive every third of its TTL, and its deadline counts from the send. Over
 //! gRPC, the sessions share one connection and one keep-alive stream. Over HTTP, each stands for a process
-//! with a library: it has its own connections, and makes a call for each keep-alive.
+//! with a library: it has its own connection, and makes a call for each keep-alive.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};

@@ -39,7 +39,7 @@ pub(super) struct Costs {
     pub(super) keep_alive_us: f64,
     /// An acquire or a release.
     pub(super) write_us: f64,
-    /// Two connections, a session and one lock, and the exit of the process that the client replaces.
+    /// A connection, a session and one lock, and the exit of the process that the client replaces.
     pub(super) new_client_us: f64,
     /// The resident memory of a connected client.
     pub(super) client_kib: f64,

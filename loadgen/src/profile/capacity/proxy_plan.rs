@@ -1,4 +1,6 @@
 //! The number and size of the proxies that a fleet needs. `docs/ops/capacity.md` has the rules.
+//!
+//! A client has one connection, like a Go or Node.js process that takes a few locks over TLS.
 
 use std::fmt;
 
@@ -11,8 +13,6 @@ use super::proxy_costs::Costs;
 use crate::measure::{counted, format_count, grouped, rounded_up};
 use crate::profile::storm::connections::TTL_FRACTION;
 
-/// A library starts with one connection for keep-alives, and one for acquires.
-const CONNECTIONS_PER_CLIENT: f64 = 2.0;
 /// The suggested memory budget is a multiple of this.
 const BUDGET_STEP_MIB: u32 = 256;
 
@@ -113,9 +113,8 @@ impl ProxyPlan {
             costs.new_client_us + (demand.locks_per_client() - 1.0).max(0.0) * costs.write_us;
         let deploy = need(steady.busy_cores + demand.replacements_per_second() * replacement_us / 1e6);
 
-        // A client keeps its locks if one of its connections returns. The more proxies, the fewer must do so.
-        let all_reconnecting_cores =
-            clients * costs.new_client_us / CONNECTIONS_PER_CLIENT / 1e6 / demand.reconnect_seconds();
+        // A reconnect costs at most as much as a new client. The more proxies, the fewer clients reconnect.
+        let all_reconnecting_cores = clients * costs.new_client_us / 1e6 / demand.reconnect_seconds();
         let after_loss = |proxies| Need {
             busy_cores: deploy.busy_cores + all_reconnecting_cores / f64::from(proxies),
             proxies,
@@ -125,7 +124,7 @@ impl ProxyPlan {
         let proxies = proxy_lost.proxies;
 
         // The proxy closes connections by its estimate of their size, even if they are smaller.
-        let charged_kib = CONNECTIONS_PER_CLIENT * Memory::CONNECTION_BYTES as f64 / 1_024.0;
+        let charged_kib = Memory::CONNECTION_BYTES as f64 / 1_024.0;
         let clients_per_proxy = clients / f64::from(proxies - 1) / HEADROOM;
         let clients_mib = rounded_up(clients_per_proxy * costs.client_kib.max(charged_kib) / 1_024.0);
         let budget_mib = clients_mib.max(Memory::DEFAULT_MIB).next_multiple_of(BUDGET_STEP_MIB);
@@ -145,8 +144,7 @@ impl ProxyPlan {
             proxies,
             budget_mib,
             memory_gib: (budget_mib + SYSTEM_MIB).div_ceil(1_024),
-            open_files: rounded_up(clients_per_proxy * CONNECTIONS_PER_CLIENT).next_multiple_of(1_024)
-                + 1_024,
+            open_files: rounded_up(clients_per_proxy).next_multiple_of(1_024) + 1_024,
             replacement_us,
             replacements_per_second_of_proxies: of_proxies,
             replacements_per_second_of_nodes: of_nodes,
@@ -205,7 +203,7 @@ impl ProxyPlan {
         let lost = format!(
             "deploy + {} reconnects x {:.2} ms / {} s, on the others",
             grouped(demand.clients.div_ceil(self.proxy_lost.proxies)),
-            costs.new_client_us / CONNECTIONS_PER_CLIENT / 1e3,
+            costs.new_client_us / 1e3,
             demand.reconnect_seconds()
         );
         row("one proxy lost", &self.proxy_lost, lost)
@@ -225,6 +223,12 @@ impl fmt::Display for ProxyPlan {
         self.fmt_needs(f)?;
         self.fmt_fastest_deploy(f)?;
         writeln!(f, "{}.", self.costs)?;
+        writeln!(
+            f,
+            "This plan is for one connection per client. Java clients have two, as do clients that read, \
+             watch, or use no TLS. For those, pass half of your deploy time as --deploy, and double \
+             --memory-mib and the open files. docs/ops/capacity.md says what to add for waiting acquires."
+        )?;
         write!(
             f,
             "The rest is extrapolated, for the measured model of CPU and cores that are at most {:.0}% busy. \
@@ -242,8 +246,8 @@ mod tests {
     const COSTS: Costs = Costs {
         keep_alive_us: 160.0,
         write_us: 200.0,
-        new_client_us: 4_000.0,
-        client_kib: 80.0,
+        new_client_us: 2_000.0,
+        client_kib: 40.0,
         clients: 2_000,
     };
     const FLEET: Demand = Demand {
@@ -258,35 +262,35 @@ mod tests {
     #[test]
     fn the_plan_survives_a_lost_proxy_during_the_deploy() {
         let plan = ProxyPlan::new(COSTS, FLEET, None);
-        // 1.16 cores, plus 0.42 for the deploy, plus 8 / 4 for the clients of one of four proxies.
-        assert_eq!([plan.steady, plan.deploy, plan.proxy_lost].map(|need| need.proxies), [1, 2, 4]);
+        // 1.16 cores, plus 0.22 for the deploy, plus 8 / 4 for the clients of one of four proxies.
+        assert_eq!([plan.steady, plan.deploy, plan.proxy_lost].map(|need| need.proxies), [1, 1, 4]);
         assert_eq!(plan.proxies, 4);
         let fast = ProxyPlan::new(COSTS, Demand { deploy_seconds: 10.0, ..FLEET }, None);
-        assert_eq!(fast.proxies, 9);
+        assert_eq!(fast.proxies, 6);
         assert!(fast.safe_deploy_seconds_min <= 10);
         assert_eq!(ProxyPlan::new(COSTS, Demand { clients: 1, locks: 0, ..FLEET }, None).proxies, 2);
     }
 
     #[test]
     fn the_surviving_proxies_have_room_for_all_connections() {
-        let plan = ProxyPlan::new(COSTS, FLEET, None);
-        // 20,000 / 3 / 0.7 clients with two connections of 48 KiB, although 80 KiB were measured.
-        assert_eq!([plan.budget_mib, plan.memory_gib, plan.open_files], [1_024, 3, 20_480]);
+        let plan = ProxyPlan::new(COSTS, Demand { cores_per_proxy: 8, ..FLEET }, None);
+        // 20,000 / 0.7 clients on the one survivor count 48 KiB each, although 40 KiB were measured.
+        assert_eq!([plan.proxies, plan.budget_mib, plan.memory_gib, plan.open_files], [2, 1_536, 4, 29_696]);
         assert_eq!(ProxyPlan::new(Costs { client_kib: 200.0, ..COSTS }, FLEET, None).budget_mib, 2_048);
     }
 
     #[test]
     fn a_safe_deploy_leaves_the_cores_that_a_lost_proxy_needs() {
-        // 20,000 x 4.2 ms on 4.2 - 3.16 cores.
-        assert_eq!(ProxyPlan::new(COSTS, FLEET, None).safe_deploy_seconds_min, 81);
+        // 20,000 x 2.2 ms on 4.2 - 3.16 cores.
+        assert_eq!(ProxyPlan::new(COSTS, FLEET, None).safe_deploy_seconds_min, 43);
     }
 
     #[test]
     fn the_slower_of_proxies_and_nodes_limits_a_deploy() {
         assert!(ProxyPlan::new(COSTS, FLEET, None).to_string().contains("Fastest deploy: unknown"));
         assert_eq!(FLEET.peak_writes_per_second(), 1_400);
-        // 20,000 x 4.2 ms on 5.6 - 1.16 cores.
-        assert_eq!(ProxyPlan::new(COSTS, FLEET, Some(100_000.0)).deploy_seconds_min, 19);
+        // 20,000 x 2.2 ms on 5.6 - 1.16 cores.
+        assert_eq!(ProxyPlan::new(COSTS, FLEET, Some(100_000.0)).deploy_seconds_min, 10);
         // 20,000 x 4 writes at 2,000 per second.
         assert_eq!(ProxyPlan::new(COSTS, FLEET, Some(3_000.0)).deploy_seconds_min, 40);
     }

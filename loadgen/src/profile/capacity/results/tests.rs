@@ -270,8 +270,8 @@ fn documented_sizes_follow_the_planner() {
         let costs = Costs {
             keep_alive_us: 200.0,
             write_us: 250.0,
-            new_client_us: 4_000.0,
-            client_kib: 80.0,
+            new_client_us: 2_500.0,
+            client_kib: 40.0,
             clients: 2_000,
         };
         let demand = Demand {
