@@ -11,6 +11,10 @@ on:
       timeout-minutes:
         type: number
         required: true
+      runner:
+        description: The label of the machine that runs the container.
+        type: string
+        default: ubuntu-24.04
       cache:
         description: The name of a cache for compiled dependencies. Without one, the build starts clean.
         type: string
@@ -19,6 +23,10 @@ on:
         description: Paths to keep with a successful run.
         type: string
         default: ""
+      upload-name:
+        description: The name under which those paths are kept. Each job of a workflow needs its own.
+        type: string
+        default: artifact
       upload-on-failure:
         description: Paths to keep with a failed run, if they exist. Only one job of a workflow may set this.
         type: string
@@ -29,7 +37,7 @@ permissions:
 
 jobs:
   run:
-    runs-on: ubuntu-24.04
+    runs-on: ${{ inputs.runner }}
     timeout-minutes: ${{ inputs.timeout-minutes }}
     container:
       image: rust:1.95-bookworm
@@ -65,6 +73,7 @@ jobs:
       - if: inputs.upload != ''
         uses: actions/upload-artifact@v4
         with:
+          name: ${{ inputs.upload-name }}
           path: ${{ inputs.upload }}
           if-no-files-found: error
       - if: failure() && inputs.upload-on-failure != ''
