@@ -113,6 +113,7 @@ mod tests {
             (System::Redis, "Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.3.0\n", Some("7.0.15")),
             (System::Redis, "Valkey server v=8.1.1 sha=00000000:0\n", Some("8.1.1")),
             (System::Lockstep, "lockstep 0.1.0\n", Some("0.1.0")),
+            (System::Lockstep, "lockstep 0.1.0 (abcdef123456)\n", Some("0.1.0")),
             (System::Etcd, "lockstep 0.1.0\n", None),
             (System::Redis, "", None),
         ] {
