@@ -16,6 +16,7 @@ use lockstep_benches::setup::find_leader;
 use lockstep_loadgen::cluster::local;
 use lockstep_local::summary::{median, table};
 use lockstep_node::dev::{DevCluster, Topology};
+use serde_json::{Value, json};
 
 /// Compare a five-replica cell with the I/O baseline (the same network and disk I/O, without consensus or
 /// locks).
@@ -33,6 +34,9 @@ struct Arguments {
     /// Data directory on a real disk [default: next to this executable].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Print every run as JSON, instead of a table of medians.
+    #[arg(long)]
+    json: bool,
     #[command(subcommand)]
     command: Option<InternalCommand>,
 }
@@ -61,7 +65,7 @@ fn main() -> anyhow::Result<()> {
         None => std::env::current_exe()?.parent().context("executable has no parent directory")?.to_owned(),
     };
     std::fs::create_dir_all(&parent_dir).with_context(|| format!("{}", parent_dir.display()))?;
-    println!("{}", describe_machine(&parent_dir));
+    let machine = describe_machine(&parent_dir);
     let mut cells = Samples::default();
     let mut baselines = Samples::default();
     for run in 0..arguments.runs {
@@ -75,7 +79,15 @@ fn main() -> anyhow::Result<()> {
         }
         eprintln!("run {} of {} done", run + 1, arguments.runs);
     }
-    print_table(&cells, &baselines, &arguments);
+    if arguments.json {
+        println!(
+            "{:#}",
+            json!({ "machine": machine, "cell": cells.to_json(), "baseline": baselines.to_json() })
+        );
+    } else {
+        println!("{machine}");
+        print_table(&cells, &baselines, &arguments);
+    }
     Ok(())
 }
 
@@ -91,6 +103,23 @@ impl Samples {
     /// Returns the median of `metric` for one load across all runs.
     fn median(&self, load: usize, metric: impl Fn(&Measurement) -> f64) -> f64 {
         median(self.0.iter().map(|run| metric(&run[load]))).expect("there is at least one run")
+    }
+
+    /// Returns each load with its runs.
+    fn to_json(&self) -> Value {
+        let describe = |measurement: &Measurement| {
+            json!({
+                "seconds": measurement.elapsed.as_secs_f64(),
+                "writes_per_second": measurement.writes_per_second(),
+                "acquire_p50_us": measurement.acquire_us(0.50),
+                "acquire_p99_us": measurement.acquire_us(0.99),
+            })
+        };
+        let loads = LOADS.iter().enumerate().map(|(load, (connections, depth))| {
+            let runs: Value = self.0.iter().map(|run| describe(&run[load])).collect();
+            json!({ "clients": connections, "depth": depth, "runs": runs })
+        });
+        loads.collect()
     }
 }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use lockstep_local::process::{Process, Signal, cpu_time};
+use lockstep_local::process::{Process, Signal, cpu_time, rss_bytes};
 use lockstep_local::summary::median;
 use serde::Serialize;
 
@@ -35,6 +35,9 @@ pub(crate) struct Options {
     /// Number of measurements per setup
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
+    /// Skip etcd
+    #[arg(long)]
+    lockstep_only: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -99,11 +102,22 @@ impl fmt::Display for Cost {
     }
 }
 
+/// What a client costs Lockstep's proxy, which `lockstep-loadgen capacity --proxy` predicts.
+#[derive(Debug, Serialize)]
+struct ProxyCost {
+    #[serde(flatten)]
+    cpu: Cost,
+    /// The growth of the resident memory, until all of the first clients hold their locks.
+    client_kib: f64,
+}
+
 #[derive(Debug, Serialize)]
 struct Round {
     setup: Setup,
+    /// Includes the proxy.
     servers: Cost,
     clients: Cost,
+    proxy: Option<ProxyCost>,
 }
 
 #[derive(Debug, Serialize)]
@@ -123,9 +137,9 @@ pub(crate) fn run(
     let fleet = program::build_go("fleet")?;
     let bench = Bench { options, etcd: &etcd.path, lockstep: &lockstep.path, fleet, data };
     let mut rounds = Vec::new();
-    let mut order = Setup::ALL;
+    let mut order = if options.lockstep_only { vec![Setup::Lockstep] } else { Setup::ALL.to_vec() };
     for number in 1..=options.rounds {
-        for setup in order {
+        for &setup in &order {
             eprintln!("round {number} of {}: {}", options.rounds, setup.title());
             let round = match setup {
                 Setup::Lockstep => bench.measure_lockstep(),
@@ -155,7 +169,12 @@ impl Bench<'_> {
         let mut command = Command::new(&self.fleet);
         command.current_dir(nodes.cluster.tls_file(""));
         command.args(["-library=lockstep", &format!("-endpoints={address}")]);
-        self.measure(Setup::Lockstep, command, &[nodes.processes(), vec![proxy.id()]].concat())
+        self.measure(
+            Setup::Lockstep,
+            command,
+            &[nodes.processes(), vec![proxy.id()]].concat(),
+            Some(proxy.id()),
+        )
     }
 
     fn measure_etcd(&self, setup: Setup) -> anyhow::Result<Round> {
@@ -167,10 +186,16 @@ impl Bench<'_> {
         let endpoints = if is_spread { etcd.tls_urls.join(",") } else { etcd.tls_urls[etcd.leader].clone() };
         let mut command = Command::new(&self.fleet);
         command.current_dir(&certs).args(["-library=etcd", &format!("-endpoints={endpoints}")]);
-        self.measure(setup, command, &etcd.processes())
+        self.measure(setup, command, &etcd.processes(), None)
     }
 
-    fn measure(&self, setup: Setup, mut command: Command, servers: &[u32]) -> anyhow::Result<Round> {
+    fn measure(
+        &self,
+        setup: Setup,
+        mut command: Command,
+        servers: &[u32],
+        proxy: Option<u32>,
+    ) -> anyhow::Result<Round> {
         let count = self.options.clients;
         let phase = Duration::from_secs(self.options.seconds.into());
         let timeout = phase + OPEN_TIMEOUT;
@@ -180,6 +205,7 @@ impl Bench<'_> {
             format!("-rollout={phase:?}"),
             format!("-lifetime={:?}", 3 * timeout),
         ]);
+        let empty_bytes = proxy.map_or(Ok(0), rss_bytes)?;
         let mut fleet = Clients::new(Process::spawn(command));
         let clients = [fleet.process.id()];
         ensure!(fleet.read_line(timeout)? == "ready", "the Go clients did not start");
@@ -187,16 +213,24 @@ impl Bench<'_> {
         std::thread::sleep(TTL / 2);
         let servers_started = Sample::now(servers)?;
         let clients_started = Sample::now(&clients)?;
+        let proxy_started = Sample::now(proxy.as_slice())?;
         std::thread::sleep(phase);
         let servers_held = Sample::now(servers)?;
         let clients_held = Sample::now(&clients)?;
+        let proxy_held = Sample::now(proxy.as_slice())?;
+        let held_bytes = proxy.map_or(Ok(0), rss_bytes)?;
         fleet.process.signal(Signal::USR1);
         ensure!(fleet.read_line(timeout)? == "replaced", "the Go clients were not replaced");
         std::thread::sleep(TTL / 2);
+        let proxy_cost = ProxyCost {
+            cpu: Cost::new(&proxy_started, &proxy_held, &Sample::now(proxy.as_slice())?, count),
+            client_kib: held_bytes.saturating_sub(empty_bytes) as f64 / 1_024.0 / f64::from(count),
+        };
         Ok(Round {
             setup,
             servers: Cost::new(&servers_started, &servers_held, &Sample::now(servers)?, count),
             clients: Cost::new(&clients_started, &clients_held, &Sample::now(&clients)?, count),
+            proxy: proxy.map(|_| proxy_cost),
         })
     }
 }
@@ -215,7 +249,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Options { clients, seconds, rounds } = self.options;
+        let Options { clients, seconds, rounds, .. } = self.options;
         writeln!(
             f,
             "{clients} Go clients with TLS and a TTL of {TTL:?}, replaced within {seconds} s. {NODES} nodes, \

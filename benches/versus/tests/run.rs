@@ -125,7 +125,9 @@ fn small_fleet_is_measured_in_every_setup() {
     let rounds = report["rounds"].as_array().expect("a list");
     let setups: Vec<_> = rounds.iter().map(|round| &round["setup"]).collect();
     assert_eq!(setups, ["lockstep", "etcd_spread", "etcd_leader"]);
-    for cost in rounds.iter().flat_map(|round| [&round["servers"], &round["clients"]]) {
+    let proxy = &rounds[0]["proxy"];
+    assert!(proxy["client_kib"].as_f64() > Some(0.0) && rounds[1]["proxy"].is_null(), "{report:#}");
+    for cost in rounds.iter().flat_map(|round| [&round["servers"], &round["clients"]]).chain([proxy]) {
         assert!(cost["holding_us"].as_f64() > Some(0.0), "{report:#}");
         assert!(cost["replacing_us"].as_f64() > Some(0.0), "{report:#}");
     }
