@@ -86,6 +86,25 @@ fn location_neither_prefers_nor_recommends_a_state_that_never_started() {
 }
 
 #[test]
+fn location_records_epochs_even_if_its_newest_file_was_saved_by_hand() {
+    let mut fleet = restore_without_survivor();
+    let cli = fleet.offline();
+    cli.ok("snapshot save --data kept backups/survivor");
+    fleet.wipe(1);
+    cli.fails(&restore_line(&fleet, 1, CHOICES), 70, "has claimed epoch 1");
+    cli.expect(&restore_line(&fleet, 1, "--epoch 7 --grace 0s"), 0, "survivor: used for cells 0 and 1");
+    fleet.wipe(1);
+    std::fs::remove_file(cli.path("backups/survivor")).unwrap();
+    cli.fails(&restore_line(&fleet, 1, ""), 2, "--epoch 8 ");
+
+    // A directory without a series is only a place for copies, and knows no earlier restore.
+    std::fs::create_dir(cli.path("copies")).unwrap();
+    cli.ok("snapshot save --data kept copies/survivor");
+    let plan = cli.fails(&line(&fleet, "copies"), 2, "cannot see the epochs of earlier restores");
+    assert!(!plan.contains("trusts"), "{plan:?}");
+}
+
+#[test]
 fn named_file_of_an_older_epoch_counts_for_the_wait_but_not_for_the_policy() {
     let mut fleet = lose_restored_cluster();
     let cli = fleet.offline();

@@ -9,6 +9,7 @@ use lockstep_wire::limit::LEASE_MS_MAX;
 use crate::backup::contents::EpochRank;
 use crate::backup::listing::{Backup, identify, unrecognized};
 use crate::backup::open_store;
+use crate::backup::series::prefix_of;
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
 
@@ -24,6 +25,8 @@ pub(super) struct Resolved {
     /// The other recent files that were saved by hand, unless their epoch is older. After a rollback, one may
     /// have another history. An abandoned restore may have had sources that are now lost.
     pub(super) siblings: Vec<ObjectUrl>,
+    /// The prefixes that have a series, and so record epochs, even if no backup of that series is chosen.
+    pub(super) prefixes: Vec<ObjectUrl>,
 }
 
 /// Replaces a prefix with the backups that it stands for, and names the skipped files that may have newer
@@ -32,7 +35,7 @@ pub(super) async fn resolve(url: ObjectUrl) -> Result<Resolved, Failure> {
     let store = open_store(&url)?;
     // `backup.url` names a prefix with or without the final slash.
     if !url.is_prefix() && store.exists(&url).await? {
-        return Ok(Resolved { chosen: vec![url], siblings: Vec::new() });
+        return Ok(Resolved { chosen: vec![url], siblings: Vec::new(), prefixes: Vec::new() });
     }
     let objects = store.list(&url).await?;
     let backups = identify(&*store, &objects).await?;
@@ -63,7 +66,9 @@ pub(super) async fn resolve(url: ObjectUrl) -> Result<Resolved, Failure> {
     let chosen: Vec<ObjectUrl> = chosen.iter().map(|backup| backup.url.clone()).collect();
     let siblings =
         backups.iter().filter(|it| it.is_verified.is_none() && is_recent(it) && !chosen.contains(&it.url));
-    Ok(Resolved { siblings: siblings.map(|backup| backup.url.clone()).collect(), chosen })
+    let siblings = siblings.map(|backup| backup.url.clone()).collect();
+    let prefixes = backups.iter().filter_map(|backup| prefix_of(&backup.url)).collect();
+    Ok(Resolved { chosen, siblings, prefixes })
 }
 
 /// Returns the backups that have the newest state of each cell, which is usually one. `backups` are ordered

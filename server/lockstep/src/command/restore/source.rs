@@ -73,7 +73,7 @@ pub(super) struct Sources {
     pub(super) backups: Vec<Source>,
     /// The epochs in the backups and in `prefixes`.
     pub(super) epochs: EpochRecord,
-    /// The node's own prefix, and those of the backups.
+    /// The node's own prefix, those of the backups, and those in the named locations.
     prefixes: Vec<ObjectUrl>,
     /// See [`super::location::Resolved::siblings`].
     pub(super) siblings: Vec<PathBuf>,
@@ -100,10 +100,12 @@ impl Sources {
         let mut prefixes = Vec::from_iter(configured.cloned());
         let mut files: Vec<(PathBuf, Option<ObjectUrl>)> = Vec::new();
         let mut siblings = Vec::new();
+        let mut named_prefixes = Vec::new();
         for path in paths {
             match ObjectUrl::from_path(path).map_err(Failure::usage)? {
                 Some(url) => {
                     let resolved = runtime.block_on(resolve(url))?;
+                    named_prefixes.extend(resolved.prefixes);
                     siblings.extend(resolved.siblings.iter().map(|url| PathBuf::from(url.to_string())));
                     files.extend(resolved.chosen.into_iter().map(|url| (url.to_string().into(), Some(url))));
                 }
@@ -114,6 +116,11 @@ impl Sources {
         for (path, url) in files {
             prefixes.extend(url.as_ref().and_then(prefix_of).filter(|prefix| !prefixes.contains(prefix)));
             backups.push(Source { file: open_backup(&path)?, path });
+        }
+        for prefix in named_prefixes {
+            if !prefixes.contains(&prefix) {
+                prefixes.push(prefix);
+            }
         }
         backups.extend(survivor);
         if backups.is_empty() {
