@@ -226,8 +226,8 @@ impl fmt::Display for ProxyPlan {
         writeln!(
             f,
             "This plan is for one connection per client. Java clients have two, as do clients that read, \
-             watch, or use no TLS. For those, pass half of your deploy time as --deploy, and double \
-             --memory-mib and the open files. docs/ops/capacity.md says what to add for waiting acquires."
+             watch, or use no TLS. For those, run twice as many proxies. docs/ops/capacity.md has a closer \
+             plan, and says what to add for waiting acquires."
         )?;
         write!(
             f,
