@@ -105,6 +105,18 @@ fn location_records_epochs_even_if_its_newest_file_was_saved_by_hand() {
 }
 
 #[test]
+fn renamed_series_is_not_trusted_for_the_epoch() {
+    let mut fleet = restore_without_survivor();
+    let cli = fleet.offline();
+    fleet.wipe(1);
+    cli.fails(&restore_line(&fleet, 1, ""), 2, "This plan trusts");
+    let series = std::fs::read_dir(cli.path("backups")).unwrap().next().unwrap().unwrap().path();
+    std::fs::rename(&series, series.with_extension("old")).unwrap();
+    let plan = cli.fails(&restore_line(&fleet, 1, ""), 2, "if no earlier restore used");
+    assert!(!plan.contains("trusts") && !plan.contains("--epoch 1 "), "{plan:?}");
+}
+
+#[test]
 fn named_file_of_an_older_epoch_counts_for_the_wait_but_not_for_the_policy() {
     let mut fleet = lose_restored_cluster();
     let cli = fleet.offline();

@@ -48,7 +48,7 @@ pub(super) struct EpochRecord {
     pub(super) used: UsedEpoch,
     /// The highest epoch that a restore has chosen. Only a rerun of that restore may use it.
     pub(super) claimed: UsedEpoch,
-    /// A location with this cluster's backups, which should therefore know every restore.
+    /// A location with this cluster's series, which should therefore know every restore.
     pub(super) trusted: Option<ObjectUrl>,
 }
 
@@ -279,7 +279,10 @@ async fn scan_prefix(
         let last = last_by_name(&*store, prefix, cluster).await?;
         find(&*store, prefix).await.map(|found| {
             if found.iter().any(|it| it.header.cluster == cluster) {
-                epochs.trusted.get_or_insert_with(|| prefix.clone());
+                // The claims are beside the series. If its directory was renamed, they have not been read.
+                if last.is_some() {
+                    epochs.trusted.get_or_insert_with(|| prefix.clone());
+                }
             } else if is_configured {
                 warn_of_other_clusters(prefix, cluster, &found);
             }
