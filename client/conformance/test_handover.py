@@ -212,6 +212,8 @@ def test_failures_of_partitions_are_summarized(start, pool):
     # Every partition fails again within the longest backoff.
     time.sleep(5)
     a.leave()
+    # Rust logs on a separate thread. This wait ends long before the next periodic summary would be due.
+    wait_until(lambda: a.warnings("restarting") > 2, "the last failures are not logged", 2)
     assert a.warnings("restarting") == 3, "the last failures need one summary"
     assert len(a.worker.log.read_text().splitlines()) < 200, "the failures flood the log"
 
