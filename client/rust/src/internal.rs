@@ -7,4 +7,5 @@ pub use crate::driver::handle::CloseMode;
 pub use crate::error::{abbreviate, describe_obstacle, format_label, format_left};
 pub use crate::runtime::host::{Connecting, Host, Transport, current_host};
 pub use crate::runtime::socket::{SocketEvent, Sockets};
+pub use crate::runtime::text_file::read_text;
 pub use crate::runtime::{foreign, log};

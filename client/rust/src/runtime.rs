@@ -10,6 +10,7 @@ pub(crate) mod process;
 pub(crate) mod random;
 pub(crate) mod resolver;
 pub(crate) mod socket;
+pub(crate) mod text_file;
 #[cfg_attr(not(feature = "tls"), path = "runtime/no_tls.rs")]
 pub(crate) mod tls;
 pub(crate) mod token_source;

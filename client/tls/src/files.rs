@@ -11,6 +11,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
+use x509_parser::public_key::PublicKey;
 
 use crate::error::SUPPORTED_KEYS;
 use crate::secrets::has_secret;
@@ -124,14 +125,28 @@ impl PemFile {
     /// Pairs this certificate chain with its private key.
     pub(crate) fn with_key(&self, key: &PemFile) -> Result<Arc<CertifiedKey>, Error> {
         let der = key.private_key()?;
-        CertifiedKey::from_der(self.chain()?, der, &PROVIDER).map(Arc::new).map_err(|error| match error {
+        let chain = self.chain()?;
+        let lacks_public_part = chain.first().is_some_and(|leaf| lacks_public_point(&der, leaf));
+        CertifiedKey::from_der(chain, der, &PROVIDER).map(Arc::new).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => {
                 key.error(format!("the key does not match {}", self.path.display()))
             }
             rustls::Error::InvalidCertificate(error) => {
                 self.error(format!("not a usable X.509 version 3 certificate: {error}"))
             }
+            _ if lacks_public_part => key.error(
+                "the ECDSA key lacks its public part, as one from keytool does; write a complete copy with \
+                 `openssl ec -in KEY_FILE -out NEW_KEY_FILE`, and use that",
+            ),
             _ => key.error(format!("the key is malformed or of an unsupported type; use {SUPPORTED_KEYS}")),
         })
     }
+}
+
+/// Whether `certificate` has a P-256 or P-384 key, and `key` is too short for both its private part and its point.
+fn lacks_public_point(key: &PrivateKeyDer<'_>, certificate: &CertificateDer<'_>) -> bool {
+    let Ok((_, certificate)) = x509_parser::parse_x509_certificate(certificate) else { return false };
+    let Ok(PublicKey::EC(point)) = certificate.public_key().parsed() else { return false };
+    matches!(point.key_size(), 256 | 384)
+        && key.secret_der().len() < point.key_size() / 8 + point.data().len()
 }

@@ -109,6 +109,13 @@ impl Roles {
                 role_name(one),
                 role_name(other)
             ))),
+            (None, _) if certificate.dns_names.iter().any(|name| name.contains('*')) => {
+                Err(Error::Invalid(format!(
+                    "has no role: a wildcard name matches no pattern, because it names no single holder, and \
+                     its names are {names:?}; reissue it with a {SCHEME} URI, or an exact name that a pattern \
+                     matches"
+                )))
+            }
             (None, _) => Err(Error::Invalid(format!(
                 "has no role: it has no {SCHEME} URI, and no configured name pattern matches {names:?}"
             ))),

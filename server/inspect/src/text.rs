@@ -1,8 +1,13 @@
-//! Phrases about counts and cells.
+//! Phrases about counts and cells, and the arguments of suggested commands.
 
 use std::collections::BTreeSet;
 
 use lockstep_wire::{CellId, NodeId};
+
+/// Quotes a name or path for a command that the reader may paste into a shell.
+pub fn shell_word(text: &str) -> String {
+    shlex::Quoter::new().allow_nul(true).quote(text).expect("only NUL can be refused").into_owned()
+}
 
 /// Formats a count with its noun: `1 cell`, `2 cells`.
 pub fn pluralize(count: impl Into<u64>, noun: &str) -> String {

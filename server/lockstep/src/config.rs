@@ -3,11 +3,13 @@
 //! Every validation error names the key and the expected value. All nodes can share one file.
 
 mod cluster;
+mod mistakes;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
+use lockstep_client::internal::read_text;
 use lockstep_io::IoMode;
 use lockstep_node::{NodeAddress, NodeConfig, ShardCpus, Timing};
 use lockstep_tls::ServerOptions;
@@ -56,10 +58,14 @@ pub(crate) struct ServeConfig {
     pub(crate) node: NodeConfig,
     /// The names in `leader_priority` that are misspelled, or else belong to other nodes that joined later.
     pub(crate) unknown_names: Vec<String>,
+    /// The keys and problems of the settings that are probably [mistakes].
+    pub(crate) mistakes: Vec<InvalidKey>,
     /// The configured memory quota. `serve` sets that of `node` once it knows the node's cells.
     pub(crate) cell_memory_mib: Option<u32>,
     /// The requested I/O backend.
     pub(crate) io: IoMode,
+    /// The node's own addresses on which it listens because `[listen]` names no other.
+    pub(crate) default_listeners: Vec<String>,
     /// Client listen address, as `host:port`.
     pub(crate) client: String,
     /// Peer listen address, as `host:port`.
@@ -173,14 +179,15 @@ impl Default for TimingTable {
 /// Stands for the node's name in the strings of its configuration.
 const NAME: &str = "{name}";
 
+const BACKUPS_INSIDE_DATA: &str = "must be outside `data`, or the backups would be lost with it";
+
 type InvalidKey = (String, String);
 
 /// Reads and validates a configuration file.
 ///
 /// Fails if the file is unreadable or malformed, or contains an invalid value.
 pub(crate) fn load(path: &Path, arguments: &NodeArgs) -> Result<ServeConfig, ConfigError> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
+    let text = read_text(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
     parse(path, &text, arguments, &rustix::system::uname().nodename().to_string_lossy())
 }
 
@@ -221,7 +228,14 @@ fn invalid<T>(key: impl Into<String>, reason: impl Into<String>) -> Result<T, In
 
 fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<ServeConfig, InvalidKey> {
     let timing = check_timing(&file.timing)?;
+    // There is no node to keep running, and the directory would be dangerous to delete.
+    if mistakes::has_tilde(&file.data) && !file.data.exists() {
+        return invalid("data", mistakes::TILDE);
+    }
+    let mistakes = mistakes::find(&file);
     let own = &local.own;
+    let defaults = [(&file.listen.client, &own.client), (&file.listen.peer, &own.peer)];
+    let default_listeners = defaults.iter().filter(|it| it.0.is_none()).map(|it| it.1.clone()).collect();
     let client = file.listen.client.unwrap_or_else(|| own.client.clone());
     let peer = file.listen.peer.unwrap_or_else(|| own.peer.clone());
     let (_, port) = split_address("listen.client", &client)?;
@@ -279,12 +293,14 @@ fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<
     let backup = backup.transpose().or_else(|reason| invalid("backup", reason))?;
     let directory = backup.as_ref().map(BackupConfig::prefix).filter(|prefix| prefix.is_local());
     if directory.is_some_and(|directory| Path::new(&directory.key).starts_with(&node.data)) {
-        return invalid("backup.url", "must be outside `data`, or the backups would be lost with it");
+        return invalid("backup.url", BACKUPS_INSIDE_DATA);
     }
     Ok(ServeConfig {
         backup,
         node,
         unknown_names,
+        mistakes,
+        default_listeners,
         cell_memory_mib: file.cell_memory_mib,
         io,
         client,

@@ -10,6 +10,7 @@ use lockstep_wire::policy::BearerToken;
 use tracing::field::display;
 
 use crate::runtime::log::log;
+use crate::runtime::text_file::read_text;
 
 /// A fixed bearer token, or the one last read from a file. Clones share reloads.
 #[derive(Clone, Debug)]
@@ -72,12 +73,16 @@ impl FromStr for TokenSource {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<TokenSource, &'static str> {
-        text.parse::<BearerToken>().map(TokenSource::from)
+        parse(text).map(TokenSource::from)
     }
 }
 
+fn parse(text: &str) -> Result<BearerToken, &'static str> {
+    text.trim_start_matches('\u{feff}').parse()
+}
+
 fn read(path: &Path) -> io::Result<BearerToken> {
-    std::fs::read_to_string(path)?.trim_start_matches('\u{feff}').parse().map_err(io::Error::other)
+    parse(&read_text(path)?).map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -159,3 +159,25 @@ fn expired_root_is_named_and_a_leaf_must_not_be_a_ca() {
     let error = ServerTls::load(options).map(drop).unwrap_err().to_string();
     assert!(error.contains("is marked as a CA"), "{error}");
 }
+
+#[test]
+fn key_without_its_public_part_gets_the_remedy() {
+    let ca = Ca::new("prod");
+    let options = ca.server_options();
+    // A throwaway P-256 key, as keytool generates it.
+    let body = "MEECAQAwEwYHKoZIzj0CAQYIKoZIzj0DAQcEJzAlAgEBBCDppiaFueQVodiR0lUrT0N0RrhOHGwxFf3niwY2iYJrHA==";
+    fs::write(&options.key, format!("-----BEGIN PRIVATE KEY-----\n{body}\n-----END PRIVATE KEY-----\n"))
+        .unwrap();
+    let error = ServerTls::load(options).map(drop).unwrap_err().to_string();
+    assert!(error.contains("lacks its public part") && error.contains("openssl ec"), "{error}");
+}
+
+#[test]
+fn wildcard_name_is_named_as_the_cause() {
+    let params = CertificateParams::new(["*.apps.example.com".to_owned()]).unwrap();
+    let certificate = Certificate::parse(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der());
+    let patterns = [Vec::new(), Vec::new(), vec!["*.apps.example.com".to_owned()]];
+    let error =
+        Roles { cluster: ClusterName::Unnamed, patterns }.identify(&certificate.unwrap()).unwrap_err();
+    assert!(error.to_string().contains("a wildcard name matches no pattern"), "{error}");
+}

@@ -4,7 +4,7 @@ use clap::Args;
 use lockstep_client::{Assignment, Client, Error, HoldInfo, HolderInfo, WorkerInfo, WorkerState};
 use lockstep_inspect::status::diagnose;
 use lockstep_inspect::table;
-use lockstep_inspect::text::{format_ranges, pluralize};
+use lockstep_inspect::text::{format_ranges, pluralize, shell_word};
 use lockstep_inspect::workers::{self, Condition, Worker};
 use serde_json::{Value, json};
 
@@ -86,7 +86,7 @@ pub(super) async fn explain_revoke(
     lines.push(format!(
         "if this worker is granted a partition again, it resumes only when its old work has returned; \
              in a few seconds, `lockstep partitions {}` shows any that are stuck",
-        escape(name)
+        shell_word(name)
     ));
     Some(lines.join("\n"))
 }

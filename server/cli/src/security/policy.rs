@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use lockstep_client::internal::read_text;
 use lockstep_client::{Client, Error};
 use lockstep_inspect::cluster::{query_any_cell, query_cells, select_cells};
 use lockstep_inspect::table;
@@ -17,6 +18,7 @@ use lockstep_wire::policy::{
 };
 use serde_json::json;
 
+pub use self::file::check_single_principal;
 use crate::connection::ClusterArgs;
 use crate::exit::exit_code;
 use crate::output::{escape, format_client, print, print_stderr};
@@ -119,7 +121,7 @@ fn invalid(path: &Path, detail: String) -> Error {
 }
 
 fn load(path: &Path) -> Result<Policy, Error> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
+    let text = read_text(path).map_err(|error| error.to_string());
     text.and_then(|text| file::parse(&text)).map_err(|detail| invalid(path, detail))
 }
 

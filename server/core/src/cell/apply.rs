@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use lockstep_wire::entry::{AdminCommand, Command, SessionCommand, TimeCommand};
 use lockstep_wire::hello::Endpoint;
 use lockstep_wire::lease::HoldId;
-use lockstep_wire::limit::MEMBERS_MAX;
+use lockstep_wire::limit::{GRACE_EXCEPTIONS_MAX, MEMBERS_MAX};
 use lockstep_wire::reply::{EndReason, Event, Rejection, Reply};
 use lockstep_wire::{LogIndex, RequestId, Rows, SessionId, Status};
 
@@ -251,9 +251,11 @@ impl Cell {
             }
             Outcome::TooManyGraceExceptions => {
                 if let Some(call) = self.calls.take_by_entry(index) {
-                    let detail = "too many namespaces have their own grace period; \
-                        this one must wait for the default period";
-                    self.reject(call, Status::Limit, detail, fx);
+                    let detail = format!(
+                        "at most {GRACE_EXCEPTIONS_MAX} namespaces can have their own grace period; \
+                         this one must wait for the default period"
+                    );
+                    self.reject(call, Status::Limit, &detail, fx);
                 }
             }
             Outcome::HoldNotFound => {
@@ -390,6 +392,7 @@ fn session_count(command: &Command<'_>) -> usize {
 
 /// Converts a table response to a wire reply and sends it.
 pub(crate) fn send_response(cell: &Cell, call: Call, response: Response, fx: &mut Effects) {
+    let detail;
     let reply = match response {
         Response::Granted(grant) => Reply::Granted(grant),
         Response::Queued { position } => Reply::Queued { position },
@@ -398,7 +401,10 @@ pub(crate) fn send_response(cell: &Cell, call: Call, response: Response, fx: &mu
         Response::Lost { token, reason } => Reply::Lost { token, reason },
         Response::Done => Reply::Done,
         Response::StaleToken => Reply::StaleToken,
-        Response::Limit(limit) => Reply::Rejected(Rejection::new(Status::Limit, limit.name())),
+        Response::Limit(limit) => {
+            detail = format!("{}: the limit is {}", limit.name(), limit.value(cell.table.limits()));
+            Reply::Rejected(Rejection::new(Status::Limit, &detail))
+        }
         Response::Invalid(field) => Reply::Rejected(Rejection::new(Status::Invalid, field)),
         Response::Moved(route) => Reply::Rejected(Rejection::redirect(route, "the namespace was moved")),
         Response::Moving => Reply::Rejected(Rejection {

@@ -111,6 +111,21 @@ pub enum LimitKind {
 }
 
 impl LimitKind {
+    /// Returns the limit's value.
+    pub fn value(self, limits: &Limits) -> usize {
+        let max = match self {
+            LimitKind::Sessions => limits.sessions_max,
+            LimitKind::Locks => limits.locks_max,
+            LimitKind::WaitersPerLock => limits.waiters_per_lock_max,
+            LimitKind::LocksPerSession => limits.locks_per_session_max,
+            LimitKind::UnseenOutcomes => return limit::REQUEST_WINDOW_MAX,
+            LimitKind::NameBytes => limits.name_bytes_max,
+            LimitKind::ClientIdBytes => limits.client_id_bytes_max,
+            LimitKind::ValueBytes => limits.value_bytes_max,
+        };
+        max as usize
+    }
+
     /// Returns the name used in replies and documentation.
     pub fn name(self) -> &'static str {
         match self {

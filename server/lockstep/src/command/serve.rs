@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use lockstep_cli::print;
+use lockstep_inspect::text::shell_word;
 use lockstep_io::Backend;
 use lockstep_io::storage::DataDirectory;
 use lockstep_node::format::is_empty;
@@ -24,7 +25,7 @@ use lockstep_wire::Placement;
 use super::logging::LogFormat;
 use super::{owner_locked_out, run_logged, shutdown};
 use crate::backup::schedule;
-use crate::config::{self, NodeArgs, ServeConfig};
+use crate::config::{self, ConfigError, NodeArgs, ServeConfig};
 use crate::http;
 use crate::startup::{empty, proxy};
 
@@ -69,6 +70,12 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
              correct them"
         );
     }
+    for (key, reason) in settings.mistakes.iter().cloned() {
+        let mistake = ConfigError::Invalid { path: arguments.config.clone(), key, reason };
+        ensure!(!arguments.check, mistake);
+        tracing::warn!("{mistake}");
+    }
+    warn_if_unreachable(&settings);
     let existing = nearest_existing(&settings.node.data);
     // Not an error, because a container may always run as root on a user's volume.
     if let Some(owner) = owner_locked_out(existing) {
@@ -146,7 +153,8 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         print(&format!(
             "node {node} is ready to start: client address {client}, peer address {peer}, data in \
              {data}\n\
-             run `lockstep wal verify {data}` to also check its WAL"
+             run `lockstep wal verify {}` to also check its WAL",
+            shell_word(&data.to_string())
         ));
         return Ok(());
     }
@@ -213,6 +221,23 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     runtime.block_on(shutdown::wait(signals, vec![running], proxy))?;
     tracing::info!(%node, "stopped");
     Ok(())
+}
+
+/// Debian and Ubuntu resolve a host's own name to 127.0.1.1, where no other host can reach it.
+fn warn_if_unreachable(settings: &ServeConfig) {
+    let loopback = |address: &str| resolve_listen_address(address).ok().filter(|it| it.ip().is_loopback());
+    let Some((address, bound)) = settings.default_listeners.iter().find_map(|it| Some((it, loopback(it)?)))
+    else {
+        return;
+    };
+    if let Some(other) = settings.node.nodes.iter().find(|node| loopback(&node.peer).is_none()) {
+        tracing::warn!(
+            "this node listens only on loopback, because {address} resolves to {} here, so the node at {} \
+             cannot reach it; set `listen.client` and `listen.peer`, or correct the name in /etc/hosts",
+            bound.ip(),
+            other.peer
+        );
+    }
 }
 
 fn check_requirements(

@@ -112,11 +112,16 @@ pub(crate) async fn wait(
     let ingress = Ingress::without_shards(local.own.node, files, local.placement(&settings.node.data))
         .map_err(kernel)?;
     let (order_sender, order) = oneshot::channel();
+    let describe = |(key, reason): &(String, String)| {
+        format!("in the node's configuration, `{key}`: {reason}. Correct that, and restart the node")
+    };
     let node = Arc::new(listener::Waiting {
         ingress: Arc::clone(&ingress),
         settings: local.clone(),
         members: settings.node.nodes.iter().map(|node| node.client.clone()).collect(),
         admins: settings.node.admins.clone(),
+        mistake: settings.mistakes.first().map(describe),
+        mistake_in_admins: settings.mistakes.iter().find(|(key, _)| key == "admins").map(describe),
         nonce: random()?,
         backups: BackupCheck::new(settings.backup.clone()),
         peers: watch::Sender::new(Peers::default()),

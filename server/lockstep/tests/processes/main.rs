@@ -46,6 +46,7 @@ mod restore_sources;
 mod rollback;
 mod safeguards;
 mod secrets;
+mod settings;
 mod setup;
 mod shards;
 mod snapshot;

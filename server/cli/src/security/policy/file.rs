@@ -116,7 +116,28 @@ pub(super) fn principal_name(name: &str) -> Result<String, String> {
         && !name.contains(char::is_control);
     let invalid =
         || format!("invalid principal {:?}: expected cert:NAME, token:NAME or anonymous", abbreviate(name));
-    is_valid.then(|| name.to_owned()).ok_or_else(invalid)
+    let name = is_valid.then(|| name.to_owned()).ok_or_else(invalid)?;
+    check_single_principal(&name)
+        .map_err(|why| format!("invalid principal {:?}: {why}", abbreviate(&name)))?;
+    Ok(name)
+}
+
+/// Checks that an entry of a list of principals can match a caller.
+///
+/// # Errors
+///
+/// Fails if the entry is itself a list, or has a name that no certificate can have.
+pub fn check_single_principal(entry: &str) -> Result<(), &'static str> {
+    let is_principal = |part: &str| ["cert:", "token:", "sha256:"].iter().any(|kind| part.starts_with(kind));
+    if entry.split([',', ';', ' ']).skip(1).any(is_principal) {
+        return Err(
+            "one string has several principals; quote each on its own, as in [\"cert:a\", \"cert:b\"]",
+        );
+    }
+    if entry.starts_with("cert:") && !entry.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err("a certificate's name has only visible ASCII characters, and no spaces");
+    }
+    Ok(())
 }
 
 fn add_principal(policy: &mut Policy, key: &Text, table: &PrincipalTable) -> Result<(), Located> {
@@ -284,6 +305,9 @@ mod tests {
         let token = BearerToken::from_random([1; 32]);
         for (from, to, expected) in [
             ("token:ci", "ci", "line 1: invalid principal"),
+            ("cert:ops", "cert:ops, cert:bob", "line 4: invalid principal"),
+            ("cert:ops", "cert:ops,cert:bob", "line 4: invalid principal"),
+            ("cert:ops", "cert: ops", "line 4: invalid principal"),
             ("\"HASH\"", "", "line 1: `tokens` is required"),
             ("HASH", "sha256:12", "line 2: expected a token's hash"),
             ("HASH", token.expose(), "line 2: this is a secret token"),

@@ -156,7 +156,8 @@ impl Registry {
             return Err(Rejection::new(Status::Invalid, detail));
         }
         if self.subscribers.get(&key.0).is_some_and(|own| own.watchers >= WATCHES_PER_CONNECTION_MAX) {
-            return Err(Rejection::new(Status::Limit, "watches per connection"));
+            const { assert!(WATCHES_PER_CONNECTION_MAX == 4_096, "the detail states the limit") };
+            return Err(Rejection::new(Status::Limit, "watches per connection: the limit is 4096"));
         }
         self.memory.admit(flow, key.0, Class::Read, watcher_bytes(watch)).ok_or_else(|| {
             let detail = "this node's memory for watches is full; use fewer watches or another member";

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use lockstep_cli::print_stderr;
+use lockstep_inspect::text::shell_word;
 use lockstep_wire::CellSet;
 use lockstep_wire::limit::LEASE_MS_MAX;
 
@@ -74,7 +75,7 @@ pub(super) async fn resolve(url: ObjectUrl) -> Result<Resolved, Failure> {
 /// Returns the backups that have the newest state of each cell, which is usually one. `backups` are ordered
 /// oldest first.
 fn choose<'a>(prefix: &ObjectUrl, backups: &'a [Backup]) -> Result<Vec<&'a Backup>, String> {
-    let advice = format!("name one backup from `lockstep snapshot list {prefix}`");
+    let advice = format!("name one backup from `lockstep snapshot list {}`", shell_word(&prefix.to_string()));
     let clusters: BTreeSet<String> = backups.iter().map(|it| it.header.cluster.to_string()).collect();
     if clusters.len() > 1 {
         let clusters = Vec::from_iter(clusters).join(", ");

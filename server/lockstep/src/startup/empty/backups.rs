@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use lockstep_core::provision::Backups;
+use lockstep_inspect::text::shell_word;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
@@ -58,10 +59,11 @@ async fn list(config: Option<&BackupConfig>) -> Backups {
     match config.has_backups().await {
         Ok(false) => Backups::Absent,
         Ok(true) => Backups::Possible(format!(
-            "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {0}` on one \
+            "{0} has backups. If their cluster is lost, run `lockstep restore --config FILE {1}` on one \
              member. If fencing tokens may fall and no earlier holder is running, \
              run `lockstep init --ignore-backups`",
-            config.prefix()
+            config.prefix(),
+            shell_word(&config.prefix().to_string())
         )),
         Err(error) => Backups::Possible(format!(
             "the backup prefix cannot be listed, so it may have backups: {error}. Make it accessible, \

@@ -46,6 +46,10 @@ pub(super) struct Waiting {
     /// The client addresses of the initial members.
     pub(super) members: Vec<String>,
     pub(super) admins: Vec<NodeAdmin>,
+    /// A setting with which the node must not found a cluster. It may still join or restore one.
+    pub(super) mistake: Option<String>,
+    /// The likely reason why an admin is denied.
+    pub(super) mistake_in_admins: Option<String>,
     pub(super) nonce: u64,
     pub(super) backups: BackupCheck,
     pub(super) peers: watch::Sender<Peers>,
@@ -95,7 +99,8 @@ impl Waiting {
         if port == Port::Peer && !hello.peer_address.is_empty() {
             self.peers.send_modify(|peers| peers.on_hello(hello.cluster, hello.peer_address));
         }
-        let access = authorize(&self.admins, &transport, hello.credentials);
+        let access = authorize(&self.admins, &transport, hello.credentials)
+            .map_err(|(status, detail)| (status, self.mistake_in_admins.as_deref().unwrap_or(detail)));
         let cluster = ClusterId::default();
         let incarnation = Incarnation([0; 16]);
         let timing = Timing::default();
@@ -214,13 +219,16 @@ impl Waiting {
     }
 
     fn assign<'a>(
-        &self,
+        &'a self,
         node: &EmptyNode<'_>,
         backups: &'a Backups,
         peers: &'a Peers,
         body: &[u8],
     ) -> Result<(), Rejection<'a>> {
         let assignment = Assignment::decode(body).map_err(|_| MALFORMED)?;
+        if let Some(mistake) = self.mistake.as_ref().filter(|_| assignment.contacts.iter().next().is_none()) {
+            return Err((Status::Invalid, mistake));
+        }
         peers.validate(&assignment, self.listened_ms())?;
         validate(node, backups, &assignment)?;
         let contacts = assignment.contacts.iter().map(|contact| NodeTable {

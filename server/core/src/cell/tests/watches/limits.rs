@@ -48,7 +48,10 @@ fn pipelined_states_are_bounded_and_do_not_delay_other_connections() {
 fn progress_and_cleanup_are_spread_over_iterations() {
     let mut harness = Harness::serving(1);
     let watcher = crowd(&mut harness, Request::Watch(watch(NAME)), 4_096);
-    assert_eq!(harness.call(watcher, Request::Watch(watch(NAME)))[0], "LIMIT (watches per connection)");
+    assert_eq!(
+        harness.call(watcher, Request::Watch(watch(NAME)))[0],
+        "LIMIT (watches per connection: the limit is 4096)"
+    );
     read(&mut harness, watcher, 100);
     harness.advance(4_890);
     let counts: Vec<usize> = (0..100).map(|_| read(&mut harness, watcher, 1).len()).collect();
