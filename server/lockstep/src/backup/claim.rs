@@ -1,5 +1,5 @@
-//! Epoch claims. An empty `PREFIX/CLUSTER/epoch-N.claimed` records a restore, even if its cluster never saves
-//! a backup.
+//! Epoch claims. The file `PREFIX/CLUSTER/epoch-N.claimed` records a restore, even if its cluster never saves
+//! a backup. Only the command that creates a claim reads its contents.
 //!
 //! A claim is outside every series, so retention never deletes it.
 
@@ -43,5 +43,6 @@ pub(crate) async fn create(
 ) -> Result<bool, StoreError> {
     // The listing fails for a missing backup directory, which the write would create.
     list(store, prefix, Some(cluster)).await?;
-    store.create_empty(&prefix.join(&format!("{cluster}/epoch-{epoch}.claimed"))).await
+    let id = lockstep_node::random().map_err(|error| StoreError::other(error.to_string()))?;
+    store.create_new(&prefix.join(&format!("{cluster}/epoch-{epoch}.claimed")), format!("{id:016x}\n")).await
 }

@@ -67,14 +67,15 @@ impl Store for Directory {
         self.put_parts(url).await?.complete().await
     }
 
-    async fn create_empty(&self, url: &ObjectUrl) -> Result<bool, StoreError> {
-        let created = blocking(url, |url| {
+    async fn create_new(&self, url: &ObjectUrl, id: String) -> Result<bool, StoreError> {
+        let created = blocking(url, move |url| {
             let directory = create_parents(url)?;
             let file = match File::create_new(&url.key) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(false),
                 result => result?,
             };
             inherit_owner(&file, directory)?;
+            (&file).write_all(id.as_bytes())?;
             file.sync_all()?;
             File::open(directory)?.sync_all().map(|()| true)
         });

@@ -5,41 +5,81 @@
 
 use std::error::Error;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::TryStreamExt;
 use futures_util::future::BoxFuture;
 use lockstep_tls::PemFile;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::aws::{
+    AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider, Checksum,
+};
 use object_store::path::Path;
 use object_store::{
-    Certificate, ClientOptions, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
-    PutMode, PutPayload, RetryConfig,
+    BackoffConfig, Certificate, ClientOptions, CredentialProvider, GetOptions, MultipartUpload, ObjectMeta,
+    ObjectStore, ObjectStoreExt, PutMode, PutPayload, RetryConfig,
 };
 
+use super::BRIEF_RETRIES;
 use super::store::{ErrorKind, Object, Parts, Store, StoreError};
 use super::url::ObjectUrl;
 
-const RETRIES_MAX: usize = 5;
-/// No retry starts later than this after a request's first attempt.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
+/// The longest pause before a retry.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// How often a conditional write is tried while the store reports a conflict, but has no object.
+const CREATE_ATTEMPTS_MAX: u32 = 5;
+const CREATE_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum length of the store's own explanation in an error.
 const REASON_CHARS_MAX: usize = 200;
 
-/// Configures a client from the `AWS_*` environment variables.
-pub(super) fn open(url: &ObjectUrl) -> Result<Box<dyn Store>, StoreError> {
+/// Configures a client from the `AWS_*` environment variables. It retries each request for `retry_timeout`.
+pub(super) fn open(url: &ObjectUrl, retry_timeout: Duration) -> Result<Box<dyn Store>, StoreError> {
     // reqwest uses the process-wide provider. This fails only if one is already installed.
     #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds much faster than aws-lc")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = builder_from_env().map_err(|message| StoreError::other(format!("{url}: {message}")))?;
-    let retry =
-        RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
-    let client = builder.with_bucket_name(&url.bucket).with_retry(retry).build().map_err(failed(url))?;
-    Ok(Box::new(Bucket(client)))
+    let build = |builder: AmazonS3Builder, retry_timeout| {
+        let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, ..BackoffConfig::default() };
+        let retry = RetryConfig { backoff, max_retries: usize::MAX, retry_timeout };
+        builder.with_bucket_name(&url.bucket).with_retry(retry).build().map_err(failed(url))
+    };
+    // Outside EC2, missing credentials look like an outage of the metadata service.
+    let credentials = Credentials(Arc::clone(build(builder.clone(), BRIEF_RETRIES)?.credentials()));
+    Ok(Box::new(Bucket(build(builder.with_credentials(Arc::new(credentials)), retry_timeout)?)))
+}
+
+/// Marks the errors of a source of credentials, which would otherwise pass for the store's.
+#[derive(Debug)]
+struct Credentials(AwsCredentialProvider);
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot get credentials")]
+struct NoCredentials(#[source] object_store::Error);
+
+#[async_trait]
+impl CredentialProvider for Credentials {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let marked =
+            |error| object_store::Error::Generic { store: "S3", source: Box::new(NoCredentials(error)) };
+        self.0.get_credential().await.map_err(marked)
+    }
 }
 
 struct Bucket(AmazonS3);
+
+impl Bucket {
+    /// Returns whether the object contains `id`, or `None` if there is no object.
+    async fn contains(&self, url: &ObjectUrl, id: &str) -> object_store::Result<Option<bool>> {
+        match self.0.get(&path(url)).await {
+            Ok(found) => Ok(Some(found.meta.size == id.len() as u64 && found.bytes().await? == id)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
 
 #[async_trait]
 impl Store for Bucket {
@@ -63,13 +103,25 @@ impl Store for Bucket {
         self.0.put(&path(url), PutPayload::new()).await.map(drop).map_err(failed(url))
     }
 
-    async fn create_empty(&self, url: &ObjectUrl) -> Result<bool, StoreError> {
-        match self.0.put_opts(&path(url), PutPayload::new(), PutMode::Create.into()).await {
-            Ok(_) => Ok(true),
-            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            // Some stores reject the condition.
-            Err(_) => self.put_empty(url).await.map(|()| true),
+    async fn create_new(&self, url: &ObjectUrl, id: String) -> Result<bool, StoreError> {
+        let payload = PutPayload::from(id.clone());
+        for _ in 0..CREATE_ATTEMPTS_MAX {
+            let Err(error) = self.0.put_opts(&path(url), payload.clone(), PutMode::Create.into()).await
+            else {
+                return Ok(true);
+            };
+            // The conflict may be with an earlier attempt of this request, or with a write that then failed.
+            let is_conflict = matches!(error, object_store::Error::AlreadyExists { .. });
+            match self.contains(url, &id).await {
+                Ok(Some(is_ours)) => return Ok(is_ours),
+                Ok(None) if is_conflict => tokio::time::sleep(CREATE_PAUSE).await,
+                // Some stores reject the condition.
+                Ok(None) => return self.0.put(&path(url), payload).await.map(|_| true).map_err(failed(url)),
+                Err(_) if is_conflict => return Ok(false),
+                Err(_) => return Err(failed(url)(error)),
+            }
         }
+        Err(StoreError::other(format!("{url}: the store keeps reporting a conflict, but has no such object")))
     }
 
     async fn put_parts(&self, url: &ObjectUrl) -> Result<Box<dyn Parts>, StoreError> {
@@ -168,9 +220,13 @@ fn builder_from_env() -> Result<AmazonS3Builder, String> {
 fn failed(url: &ObjectUrl) -> impl Fn(object_store::Error) -> StoreError {
     move |error| {
         let chain = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
+        let lacks_credentials = chain.clone().any(<dyn Error>::is::<NoCredentials>);
         let chain: Vec<String> = chain.map(ToString::to_string).collect();
         let secrets = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
         let secrets: Vec<String> = secrets.into_iter().filter_map(|name| std::env::var(name).ok()).collect();
+        if lacks_credentials {
+            return StoreError::other(format!("{url}: {}", describe_credentials(&chain, &secrets)));
+        }
         let cause = describe(&chain, &secrets);
         let kind = match error {
             object_store::Error::NotFound { .. } | object_store::Error::Precondition { .. } => {
@@ -196,12 +252,29 @@ fn s3_reason(response: &str, secrets: &[String]) -> String {
     if reason.is_empty() { reason } else { format!(" ({reason})") }
 }
 
+/// Returns the HTTP status in the root cause of an error.
+fn http_status(root: &str) -> Option<&str> {
+    root.split_once("status code: ").and_then(|(_, rest)| rest.split(':').next())
+}
+
+/// Describes a failure to get the credentials of a role.
+fn describe_credentials(chain: &[String], secrets: &[String]) -> String {
+    let root = chain.last().expect("a chain has at least one error");
+    let cause = match http_status(root) {
+        Some(status) => format!("responded with {status}{}", s3_reason(root, secrets)),
+        None => format!("failed: {root}"),
+    };
+    format!(
+        "no credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this instance or \
+         container an IAM role (the source of a role's credentials {cause})"
+    )
+}
+
 /// Reduces a chain of error messages to the HTTP status and the store's reason, or else to the root cause.
 fn describe(chain: &[String], secrets: &[String]) -> StoreError {
     let root = chain.last().expect("a chain has at least one error");
     let reason = s3_reason(root, secrets);
-    let status = root.split_once("status code: ").and_then(|(_, rest)| rest.split(':').next());
-    let cause = match status {
+    let cause = match http_status(root) {
         Some(status) if status.starts_with("401") || status.starts_with("403") => {
             let advice = "check the AWS credentials and their permissions";
             let message = format!("the store responded with {status}{reason}; {advice}");
@@ -210,9 +283,6 @@ fn describe(chain: &[String], secrets: &[String]) -> StoreError {
         Some(status) if status.starts_with("404") => format!("no such bucket or object{reason}"),
         Some(status) => format!("the store responded with {status}{reason}"),
         None if root.contains("error response") => format!("the store responded with an error{reason}"),
-        None if chain[0].contains("/latest/api/token") => {
-            "no credentials found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".to_owned()
-        }
         None if chain[0].contains("HTTP error") => format!("the request to the store failed: {root}"),
         None => root.clone(),
     };

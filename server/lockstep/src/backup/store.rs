@@ -57,9 +57,10 @@ pub(crate) trait Store: Sync {
 
     async fn put_empty(&self, url: &ObjectUrl) -> Result<(), StoreError>;
 
-    /// Creates an empty object, or returns `false` if it exists. Of concurrent callers, only one creates it,
-    /// unless a bucket lacks conditional writes.
-    async fn create_empty(&self, url: &ObjectUrl) -> Result<bool, StoreError>;
+    /// Creates an object, or returns `false` if it exists. Of concurrent callers, only one creates it, unless a
+    /// bucket lacks conditional writes. The object contains `id`, which must be unique, so that a caller can
+    /// recognize its own after a lost reply.
+    async fn create_new(&self, url: &ObjectUrl, id: String) -> Result<bool, StoreError>;
 
     async fn put_parts(&self, url: &ObjectUrl) -> Result<Box<dyn Parts>, StoreError>;
 

@@ -2,6 +2,7 @@
 
 mod groups;
 mod mistakes;
+mod outages;
 mod relay;
 
 use std::fs;

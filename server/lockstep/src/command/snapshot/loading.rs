@@ -7,6 +7,7 @@ use std::path::Path;
 
 use lockstep_cli::exit;
 use lockstep_core::table::{Limits, SnapshotError, Table, TableLoader};
+use lockstep_inspect::text::shell_word;
 use lockstep_wal::disk::{FileName, StorageRead};
 use lockstep_wal::layout::SNAPSHOT_STRIDE_BYTES;
 use lockstep_wal::{SnapshotFileError, SnapshotInspection, inspect_snapshot};
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::backup::file::BackupFile;
 use crate::backup::format::BackupError;
-use crate::backup::open_store;
+use crate::backup::open_patient_store;
 use crate::backup::transfer::Download;
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
@@ -152,10 +153,11 @@ fn cell_suffix(file: FileName) -> String {
 pub(in crate::command) fn open_backup(path: &Path) -> Result<BackupFile, Failure> {
     let opened = match ObjectUrl::from_path(path).map_err(Failure::usage)? {
         Some(url) if url.is_prefix() => {
-            let advice = format!("choose a backup from `lockstep snapshot list {url}`");
+            let advice =
+                format!("choose a backup from `lockstep snapshot list {}`", shell_word(&url.to_string()));
             return Err(Failure::usage(format!("{url} is a prefix; {advice}")));
         }
-        Some(url) => BackupFile::from_reader(&mut Download::open(open_store(&url)?, &url)?),
+        Some(url) => BackupFile::from_reader(&mut Download::open(open_patient_store(&url)?, &url)?),
         None => BackupFile::open(path),
     };
     opened.map_err(|error| {

@@ -33,7 +33,7 @@ use crate::backup::contents::Contents;
 use crate::backup::file::is_stream;
 use crate::backup::format::BackupHeader;
 use crate::backup::listing::Entry;
-use crate::backup::open_store;
+use crate::backup::open_patient_store;
 use crate::backup::series::Series;
 use crate::backup::store::StoreError;
 use crate::backup::url::ObjectUrl;
@@ -243,7 +243,7 @@ async fn locate_leader(cluster: &mut Cluster, cell: CellId) -> Result<(String, S
 
 /// Adds a backup to the cluster's series, and then applies the retention.
 async fn save_to_series(args: &SaveArgs, prefix: &ObjectUrl) -> Result<Saved, Failure> {
-    let store = open_store(prefix)?;
+    let store = open_patient_store(prefix)?;
     let mut cluster = args.cluster.clone();
     if args.scheduled.is_some() {
         // The node reports everything on stderr as the backup's error.

@@ -20,9 +20,36 @@ pub(super) struct Faults {
     pub(super) corrupts: AtomicBool,
     /// Rejects a PUT without a checksum, as AWS does in a bucket with Object Lock.
     pub(super) requires_checksums: AtomicBool,
+    pub(super) answers: Mutex<Vec<Answer>>,
+    /// The status that replaces the next response.
+    replacement: Mutex<Option<u16>>,
+}
+
+/// The relay's own response to the requests whose first line contains `request`.
+pub(super) struct Answer {
+    pub(super) request: &'static str,
+    pub(super) status: u16,
+    pub(super) times: usize,
+    /// Whether the store receives the request anyway.
+    pub(super) is_executed: bool,
 }
 
 impl Faults {
+    pub(super) fn answer(&self, answer: Answer) {
+        self.answers.lock().unwrap().push(answer);
+    }
+
+    /// Returns the status with which to answer a request instead of forwarding it.
+    fn intercept(&self, bytes: &[u8]) -> Option<u16> {
+        let text = String::from_utf8_lossy(bytes);
+        let line = text.lines().next()?;
+        let mut answers = self.answers.lock().unwrap();
+        let answer = answers.iter_mut().find(|answer| answer.times > 0 && line.contains(answer.request))?;
+        answer.times -= 1;
+        *self.replacement.lock().unwrap() = answer.is_executed.then_some(answer.status);
+        (!answer.is_executed).then_some(answer.status)
+    }
+
     pub(super) fn await_stall(&self) {
         wait_until("an upload stalls", 3 * WAIT_TIMEOUT, || {
             self.is_stalled.load(Ordering::SeqCst).then_some(())
@@ -51,6 +78,10 @@ pub(super) fn start(store: SocketAddr) -> (SocketAddr, Arc<Faults>) {
     result
 }
 
+fn respond(mut client: &TcpStream, status: u16) -> io::Result<()> {
+    write!(client, "HTTP/1.1 {status} Injected\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
+}
+
 fn lacks_checksum(bytes: &[u8]) -> bool {
     let has_checksum = || String::from_utf8_lossy(bytes).contains("\r\nx-amz-checksum-sha256: ");
     bytes.starts_with(b"PUT ") && !has_checksum()
@@ -71,6 +102,13 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, is_request: bool, faults: &
             )?;
             // Closing with unread input would reset the connection.
             return io::copy(&mut from, &mut io::sink()).map(drop);
+        }
+        if is_request && let Some(status) = faults.intercept(&buffer[..count]) {
+            respond(from, status)?;
+            return io::copy(&mut from, &mut io::sink()).map(drop);
+        }
+        if !is_request && let Some(status) = faults.replacement.lock().unwrap().take() {
+            return respond(to, status);
         }
         if !is_request && total > 1 << 20 && faults.corrupts.swap(false, Ordering::SeqCst) {
             buffer[0] ^= 1;

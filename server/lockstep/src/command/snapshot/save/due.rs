@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::SaveArgs;
 use crate::backup::file::BackupFile;
 use crate::backup::listing::Entry;
-use crate::backup::open_store;
+use crate::backup::open_patient_store;
 use crate::backup::series::{Series, early_delay, recent};
 use crate::backup::transfer::Download;
 use crate::backup::url::ObjectUrl;
@@ -49,7 +49,7 @@ pub(super) async fn check(
 
 /// Returns the version of the policy in a backup's first cell, or `None` if it is unreadable.
 fn read_policy_version(url: &ObjectUrl) -> Option<u64> {
-    let download = Download::open(open_store(url).ok()?, url).ok()?;
+    let download = Download::open(open_patient_store(url).ok()?, url).ok()?;
     let mut backup = BackupFile::first_snapshot(download).ok()?;
     let (cell, id) = backup.snapshots().next()?;
     let (_, table) = load(&mut backup, cell, id.index).ok()?;

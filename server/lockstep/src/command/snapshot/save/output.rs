@@ -12,7 +12,7 @@ use crate::backup::contents::Contents;
 use crate::backup::file::{BackupWriter, is_stream};
 use crate::backup::format::{BackupEncoder, BackupHeader};
 use crate::backup::listing::{Backup, identify};
-use crate::backup::open_store;
+use crate::backup::open_patient_store;
 use crate::backup::store::ErrorKind;
 use crate::backup::transfer::Upload;
 use crate::backup::url::ObjectUrl;
@@ -38,7 +38,7 @@ impl Output {
             let writer = BackupWriter::create(&args.file, header, args.force);
             return Ok(Output::Local(Some(writer.map_err(write_error(&args.file))?), args.file.clone()));
         };
-        let upload = Upload::start(open_store(&url)?, url, args.force).await?;
+        let upload = Upload::start(open_patient_store(&url)?, url, args.force).await?;
         let encoder = BackupEncoder::new(Vec::new(), header).expect(IN_MEMORY);
         Ok(Output::Object(Some(encoder), Box::new(upload)))
     }
@@ -100,7 +100,7 @@ pub(super) async fn find_replaced(
         return Ok(None);
     }
     let url = url.map_or_else(|| ObjectUrl::local(&args.file), Ok).map_err(Failure::usage)?;
-    let store = open_store(&url)?;
+    let store = open_patient_store(&url)?;
     let object = match store.head(&url).await {
         Err(error) if error.kind == ErrorKind::Gone => return Ok(None),
         Ok(object) if object.bytes == 0 => return Ok(None),
