@@ -21,6 +21,7 @@ pub(crate) mod own_holds;
 pub(crate) mod partition;
 pub(crate) mod session;
 pub(crate) mod set;
+mod set_validity;
 pub(crate) mod shutdown;
 pub(crate) mod token;
 pub(crate) mod watch;

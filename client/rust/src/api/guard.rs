@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use crate::api::acquisition::Acquisition;
 use crate::api::hold::Hold;
 use crate::api::set::{HoldSet, HoldSets};
+use crate::api::set_validity::SetValidity;
 use crate::api::shutdown::{Shutdown, unless};
 use crate::driver::exit;
 use crate::error::Error;
@@ -34,6 +35,8 @@ struct Shared {
     holds: Vec<Arc<Hold>>,
     /// Empty for a single lock, and for an acquire that is rolled back.
     set: OnceLock<Arc<HoldSet>>,
+    /// `None` for a single lock.
+    validity: Option<SetValidity>,
     /// Ends the handle's validity, even if the locks are still held.
     invalidated: Shutdown,
     supervisor: OnceLock<Supervisor>,
@@ -49,7 +52,8 @@ struct Supervisor {
 
 impl LockHandle {
     fn new(holds: Vec<Arc<Hold>>) -> LockHandle {
-        LockHandle(Arc::new(Shared { holds, ..Shared::default() }))
+        let validity = (holds.len() > 1).then(|| SetValidity::new(&holds));
+        LockHandle(Arc::new(Shared { holds, validity, ..Shared::default() }))
     }
 
     /// Returns the fence to send with every write. The resource must reject a fence lower than the highest it
@@ -236,7 +240,8 @@ impl LockHandle {
         if self.0.invalidated.is_triggered() {
             return Duration::ZERO;
         }
-        self.0.holds.iter().map(|hold| hold.remaining()).min().unwrap_or_default()
+        let check_each = || self.0.holds.iter().map(|hold| hold.remaining()).min().unwrap_or_default();
+        self.0.validity.as_ref().and_then(SetValidity::remaining).unwrap_or_else(check_each)
     }
 
     /// Resolves when any of the locks is lost. This happens before the cell grants the lock to another
@@ -307,11 +312,12 @@ impl LockHandle {
     }
 
     fn hold_of(&self, name: &str) -> Result<&Hold, Error> {
-        let hold = self.0.holds.iter().find(|hold| hold.name() == name).ok_or_else(|| Error::Invalid {
-            operation: format!("looking up {name}"),
-            detail: format!("this handle's locks are {}", Vec::from_iter(self.names()).join(", ")),
-        })?;
-        self.ensure_held().map(|()| &**hold)
+        let index =
+            self.0.holds.binary_search_by_key(&name, |hold| hold.name()).map_err(|_| Error::Invalid {
+                operation: format!("looking up {name}"),
+                detail: format!("this handle's locks are {}", Vec::from_iter(self.names()).join(", ")),
+            })?;
+        self.ensure_held().map(|()| &*self.0.holds[index])
     }
 
     /// Returns the lock name, or an error if the handle covers several locks.

@@ -293,7 +293,7 @@ impl Hold {
             self.release_in_background();
             return Ok(());
         }
-        if self.granted.is_released.swap(true, Ordering::AcqRel) {
+        if !self.granted.mark_released() {
             return Ok(());
         }
         let operation = Operation::Release(Arc::clone(&self.granted.state));

@@ -291,9 +291,15 @@ pub(crate) struct Granted {
 }
 
 impl Granted {
+    /// Ends the hold for the application. Returns `false` if its release had already started.
+    pub(crate) fn mark_released(&self) -> bool {
+        self.state.end_flags.raise();
+        !self.is_released.swap(true, Ordering::AcqRel)
+    }
+
     /// Starts the release, unless it has already started.
     pub(crate) fn release_in_background(&self) {
-        if !self.is_released.swap(true, Ordering::AcqRel) {
+        if self.mark_released() {
             let operation = Operation::Release(Arc::clone(&self.state));
             let reply = self.session.delays_exit().then(|| exit::track_release(operation.clone())).flatten();
             self.session.handle.notify(Command::Release { call: self.call, reply, operation });

@@ -1,7 +1,7 @@
 //! The state that a driver shares with sessions and holds.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
 
 use lockstep_client_core::{Condition, LossReason, Routes, SessionKey, Time};
 use lockstep_wire::reply::EndReason;
@@ -98,6 +98,7 @@ pub(crate) struct HoldState {
     /// Set when the hold ends for the application. `None` means that it was released or the driver stopped.
     pub(crate) end: OnceLock<Option<LossReason>>,
     pub(crate) ended: Notify,
+    pub(crate) end_flags: EndFlags,
     pub(crate) is_release_requested: AtomicBool,
     pub(crate) release_requested: Notify,
     /// Set if the hold has a lock-delay and its set was lost.
@@ -125,6 +126,26 @@ impl HoldState {
 
     pub(crate) fn loss(&self) -> Option<LossReason> {
         *self.end.get()?
+    }
+}
+
+/// The flags of the lock sets that include a hold. They are raised before its loss or release is published.
+#[derive(Debug, Default)]
+pub(crate) struct EndFlags(Mutex<(bool, Vec<Weak<AtomicBool>>)>);
+
+impl EndFlags {
+    pub(crate) fn add(&self, flag: &Arc<AtomicBool>) {
+        let (is_raised, flags) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        flag.fetch_or(*is_raised, Ordering::SeqCst);
+        // A reentrant hold can outlive many sets.
+        flags.retain(|flag| flag.strong_count() > 0);
+        flags.push(Arc::downgrade(flag));
+    }
+
+    pub(crate) fn raise(&self) {
+        let (is_raised, flags) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *is_raised = true;
+        flags.drain(..).filter_map(|flag| flag.upgrade()).for_each(|flag| flag.store(true, Ordering::SeqCst));
     }
 }
 
@@ -172,11 +193,13 @@ impl LossNotifier {
 
     /// Tells the application that the client is closed. The listener is told when the hold really ends.
     pub(super) fn stop_work(&self) {
+        self.state.end_flags.raise();
         self.state.end.get_or_init(|| Some(LossReason::Ended(EndReason::Closed)));
         self.state.ended.notify_waiters();
     }
 
     pub(crate) fn notify(self, reason: LossReason) {
+        self.state.end_flags.raise();
         if reason != LossReason::Ended(EndReason::Closed) {
             log_loss(&self.state.name, self.fence, &reason.to_string());
             self.state.is_lost_after_close.store(self.state.end.get().is_some(), Ordering::Release);

@@ -82,6 +82,27 @@ async fn set_keeps_every_lock_delay_only_if_it_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn end_of_any_lock_fails_every_fence_of_its_set() {
+    let names = ["/ls/app/a", "/ls/app/b", "/ls/app/c"];
+    for (ended, has_max_hold) in names.into_iter().flat_map(|name| [(name, false), (name, true)]) {
+        let cell = Cell::new();
+        let client = cell.client();
+        let lock = client.lock(ended).reentrant("job");
+        let _outer = if has_max_hold { lock.max_hold(2 * SECOND) } else { lock }.acquire().await.unwrap();
+        let set = client.locks(names).reentrant("job").acquire().await.unwrap();
+        assert!(names.iter().all(|name| set.fence_of(name).is_ok()));
+        if has_max_hold {
+            assert!(set.remaining() <= 2 * SECOND, "{ended}");
+            tokio::time::advance(set.remaining()).await;
+        } else {
+            cell.revoke(ended);
+            sleep(SECOND).await;
+        }
+        assert!(names.iter().all(|name| set.fence_of(name).is_err()), "{ended}, {has_max_hold}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_set_leaves_a_reentrant_lock_held_and_keeps_its_lock_delay() {
     let cell = Cell::new();
     let client = cell.client();
