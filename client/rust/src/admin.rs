@@ -49,6 +49,13 @@ pub struct Pages {
 }
 
 impl Pages {
+    /// Makes a list of locks skip those whose names sort at or before `name`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_name(self, name: String) -> Pages {
+        Pages { after: Some(name.into_bytes()), ..self }
+    }
+
     /// Fetches the next page, or returns `None` after the last. Items that exist throughout the listing are
     /// always included; items added or removed during it may be.
     ///

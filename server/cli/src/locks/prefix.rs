@@ -14,6 +14,7 @@ use lockstep_client::admin::{Listing, LockSummary, PageRows};
 use lockstep_client::{Client, DelayInfo, Error, SessionName};
 use lockstep_inspect::text::pluralize;
 use lockstep_inspect::timestamp::{format_duration, rfc3339};
+use lockstep_wire::limit::NAME_BYTES_MAX;
 use lockstep_wire::{RequestId, routing_name};
 use serde_json::json;
 
@@ -126,14 +127,31 @@ pub(super) async fn run(client: &Client, args: &PrefixArgs, kind: Kind, is_json:
 async fn list(client: &Client, prefix: &str) -> Result<Vec<LockSummary>, Error> {
     let (path, _) = prefix.rsplit_once('/').expect("a prefix has a namespace");
     let cell = client.cell(&routing_name(path)).await?;
-    let mut pages = client.list(cell, Listing::Locks { path: path.to_owned() });
+    let mut pages =
+        client.list(cell, Listing::Locks { path: path.to_owned() }).after_name(just_before(prefix));
     let mut locks = Vec::new();
     while let Some(page) = pages.next().await? {
         if let PageRows::Locks(rows) = page.rows {
+            let is_past =
+                rows.last().is_some_and(|last| *last.name > *prefix && !last.name.starts_with(prefix));
             locks.extend(rows.into_iter().filter(|lock| lock.name.starts_with(prefix)));
+            if is_past {
+                break;
+            }
         }
     }
     Ok(locks)
+}
+
+/// Returns a name that sorts before `prefix`, but after nearly all other such names.
+fn just_before(prefix: &str) -> String {
+    let mut name = prefix.to_owned();
+    let previous = name.pop().and_then(|last| ('\0'..last).next_back());
+    name.extend(previous.into_iter().flat_map(|previous| [previous, char::MAX]));
+    if name.len() > NAME_BYTES_MAX {
+        name.pop();
+    }
+    name
 }
 
 async fn targets_of(client: &Client, lock: LockSummary, kind: Kind) -> Result<Vec<Target>, Error> {
@@ -281,6 +299,17 @@ mod tests {
     use lockstep_wire::{CellId, SessionId};
 
     use super::*;
+
+    #[test]
+    fn listing_starts_between_the_prefix_and_its_neighbors() {
+        let longest = format!("/ls/a/{}", "b".repeat(NAME_BYTES_MAX - 6));
+        for (neighbor, prefix) in
+            [("/ls/a/job,zzz", "/ls/a/job-"), ("/ls/a/\u{d7ff}", "/ls/a/\u{e000}"), ("/ls/a/a", &longest)]
+        {
+            let start = just_before(prefix);
+            assert!(neighbor <= &*start && *start < *prefix && start.len() <= NAME_BYTES_MAX, "{prefix}");
+        }
+    }
 
     #[test]
     fn summary_shows_a_bystander_among_many_leaking_clients() {
