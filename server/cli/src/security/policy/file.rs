@@ -1,6 +1,6 @@
 //! The TOML form of a policy (`docs/ops/security.md`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use lockstep_wire::policy::{
 };
 use serde::Deserialize;
 use toml::{Spanned, Value};
+use toml_writer::{ToTomlKey, TomlKeyBuilder};
 
 type Text = Spanned<String>;
 /// A byte offset in the file, and the problem there.
@@ -216,23 +217,27 @@ pub(super) fn render(policy: &Policy) -> String {
         (!items.is_empty()).then(|| format!("{key} = {}", Value::from(items)))
     };
     let mut lines = Vec::new();
-    let principals = by_name(policy);
-    for principal in &principals {
-        lines.push(format!("\n[principals.{}]", Value::from(&*principal.name)));
-        let id = PrincipalId::of(&principal.name);
-        let tokens = policy.tokens.iter().filter(|(_, owner)| **owner == id);
-        lines.extend(list("tokens", tokens.map(|(hash, _)| hash.to_string()).collect()));
+    let key = |name: &str| TomlKeyBuilder::new(name).as_basic().to_toml_key();
+    let mut tokens: BTreeMap<PrincipalId, Vec<String>> = BTreeMap::new();
+    policy.tokens.iter().for_each(|(hash, owner)| tokens.entry(*owner).or_default().push(hash.to_string()));
+    let mut grants: BTreeMap<&String, Vec<_>> =
+        policy.namespaces.keys().map(|name| (name, Vec::new())).collect();
+    for principal in by_name(policy) {
+        lines.push(format!("\n[principals.{}]", key(&principal.name)));
+        lines.extend(list("tokens", tokens.remove(&PrincipalId::of(&principal.name)).unwrap_or_default()));
+        for (namespace, permission) in &principal.grants {
+            grants.entry(namespace).or_default().push((*permission, &principal.name));
+        }
         if principal.is_cluster_admin {
             lines.push("cluster_admin = true".to_owned());
         }
         lines.extend(principal_quotas(principal));
     }
-    let granted = principals.iter().flat_map(|principal| principal.grants.keys());
-    for namespace in granted.chain(policy.namespaces.keys()).collect::<BTreeSet<_>>() {
-        lines.push(format!("\n[namespaces.{}]", Value::from(&**namespace)));
+    for (namespace, grants) in grants {
+        lines.push(format!("\n[namespaces.{}]", key(namespace)));
         for permission in Permission::ALL {
-            let grantees = principals.iter().filter(|it| it.grants.get(namespace) == Some(&permission));
-            lines.extend(list(permission.name(), grantees.map(|it| it.name.clone()).collect()));
+            let grantees = grants.iter().filter(|(granted, _)| *granted == permission);
+            lines.extend(list(permission.name(), grantees.map(|(_, name)| (*name).clone()).collect()));
         }
         lines.extend(namespace_quotas(policy.quotas(namespace).1));
     }
@@ -297,6 +302,14 @@ mod tests {
             parse(&VALID.replace("HASH", &BearerToken::from_random([1; 32]).hash().to_string())).unwrap();
         let inherited = Quotas { writes_per_second_max: 10, lease_ms_max: 5_400_000, ..Quotas::NONE };
         assert_eq!(policy.quotas("shop").1, inherited);
+        assert_eq!(parse(&render(&policy)), Ok(policy));
+    }
+
+    #[test]
+    fn names_with_both_kinds_of_quotes_are_rendered_as_valid_keys() {
+        let text = r#"principals."cert:a'\"b" = {}
+            namespaces."it's \"x\"".lock = ["cert:a'\"b"]"#;
+        let policy = parse(text).unwrap();
         assert_eq!(parse(&render(&policy)), Ok(policy));
     }
 
