@@ -1,7 +1,7 @@
 //! Mutual TLS for a local cluster, set up with `lockstep cert`.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use lockstep_tls::ClientOptions;
 
@@ -13,6 +13,19 @@ impl Cluster {
     /// node. All of them trust `bundle.crt`. Call this before starting the nodes.
     pub fn enable_tls(&mut self, extra_config: &str) {
         self.cert("certs", "ca local");
+        self.configure_tls(extra_config);
+    }
+
+    /// Like [`Cluster::enable_tls`], with a copy of the CA in `directory`.
+    pub fn enable_tls_with_ca(&mut self, directory: &Path) {
+        fs::create_dir(self.tls_file("")).expect("failed to create a directory");
+        for name in ["ca.crt", "ca.key"] {
+            fs::copy(directory.join(name), self.tls_file(name)).expect("failed to copy the CA");
+        }
+        self.configure_tls("");
+    }
+
+    fn configure_tls(&mut self, extra_config: &str) {
         self.issue_all("certs");
         let [ca, bundle] = ["ca.crt", "bundle.crt"].map(|name| self.tls_file(name));
         fs::copy(ca, &bundle).expect("failed to copy the CA");

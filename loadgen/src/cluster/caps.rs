@@ -22,6 +22,7 @@ const GENERATOR_IDLE_MIN: f64 = 0.25;
 /// A cgroup, and the server that was last put in it.
 struct Slot {
     cap: CpuCap,
+    percent: u32,
     server: Option<Server>,
 }
 
@@ -45,7 +46,7 @@ impl Caps {
     /// Creates caps of `percent` of one core for `nodes` nodes and a proxy, in the cgroup `parent`.
     pub(crate) fn create(parent: Option<&Path>, nodes: u16, percent: u32) -> anyhow::Result<Caps> {
         *slots() = (0..=nodes)
-            .map(|number| Ok(Slot { cap: CpuCap::create(parent, number, percent)?, server: None }))
+            .map(|number| Ok(Slot { cap: CpuCap::create(parent, number, percent)?, percent, server: None }))
             .collect::<anyhow::Result<_>>()
             .context("cannot cap the nodes' CPU (run as root, or pass --cgroup)")?;
         Ok(Caps(()))
@@ -67,12 +68,23 @@ impl Slot {
 
 /// Puts the running nodes in their cgroups. Call this again after restarting one.
 pub(crate) fn attach_nodes(cluster: &Cluster) -> anyhow::Result<()> {
-    for ((slot, node), process) in slots().iter_mut().zip(&cluster.nodes).zip(&cluster.processes) {
+    attach_clusters(&[cluster])
+}
+
+/// Like [`attach_nodes`], for clusters that run side by side. The nodes are numbered through.
+pub(crate) fn attach_clusters(clusters: &[&Cluster]) -> anyhow::Result<()> {
+    let processes = clusters.iter().flat_map(|cluster| &cluster.processes);
+    for ((slot, number), process) in slots().iter_mut().zip(1..).zip(processes) {
         if let Some(process) = process {
-            slot.attach(format!("node {}", node.id), process.id())?;
+            slot.attach(format!("node {number}"), process.id())?;
         }
     }
     Ok(())
+}
+
+/// Returns each server's cap, in percent of a core.
+pub(crate) fn percent() -> Option<u32> {
+    slots().first().map(|slot| slot.percent)
 }
 
 pub(super) fn attach_proxy(process: u32) -> anyhow::Result<()> {

@@ -31,10 +31,15 @@ pub(crate) fn credentials() -> Credentials {
     current().clone()
 }
 
-/// Switches to a local cluster that has not started yet, and gives it certificates if requested.
+/// Switches to a local cluster that has not started yet, and gives it certificates if requested. It shares the
+/// CA of the previous one if that still exists, so that one set of credentials serves both.
 pub(crate) fn use_local(mut cluster: Cluster) -> Cluster {
     if IS_LOCAL_TLS.load(Ordering::Relaxed) {
-        cluster.enable_tls("");
+        let bundle = current().tls.as_ref().and_then(|tls| tls.options().ca.clone());
+        match bundle.as_deref().and_then(Path::parent).filter(|directory| directory.join("ca.key").exists()) {
+            Some(directory) => cluster.enable_tls_with_ca(directory),
+            None => cluster.enable_tls(""),
+        }
     }
     current().tls.clone_from(&cluster.tls);
     cluster

@@ -12,6 +12,8 @@ pub(crate) struct Recovery {
     pub(crate) losses: Vec<Time>,
     /// How many of those clients had already returned, or lost it before the fault was complete.
     pub(crate) losses_while_connected: usize,
+    /// How many of them had kept their connection through a node's fault.
+    pub(crate) losses_on_kept_connections: usize,
     /// How many clients passed their local deadline, whether or not their session ended.
     pub(crate) clients_past_deadline: usize,
 }

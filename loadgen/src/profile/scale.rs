@@ -3,6 +3,8 @@
 //!
 //! Every group has the same cells, leaders and clients at every size. With a fixed cell count, a larger
 //! cluster would run fewer cells per node, and gain from that as well as from its nodes.
+//!
+//! A host's speed drifts between runs, so each cluster runs beside a *control* of the smallest size.
 
 mod results;
 
@@ -121,15 +123,17 @@ pub(crate) fn run(
 ) -> anyhow::Result<Report> {
     install_signal_handler();
     let cpu_percent = local.cpu_percent.unwrap_or(CPU_PERCENT);
-    let largest = options.clusters(Part::Capped, local).pop();
-    let _caps = largest
-        .map(|cluster| Caps::create(local.cgroup.as_deref(), cluster.nodes(), cpu_percent))
+    let capped = options.clusters(Part::Capped, local);
+    let nodes = capped.first().zip(capped.last()).map(|(control, largest)| control.nodes() + largest.nodes());
+    let _caps = nodes
+        .map(|nodes| Caps::create(local.cgroup.as_deref(), nodes, cpu_percent))
         .transpose()
         .context("only `--only steady` runs without caps")?;
     let results = Results::new(options.rate, cpu_percent);
     let mut bench = Bench { options, io_backends, results, report: Report::default() };
     let error = [Part::Steady, Part::Capped].into_iter().try_for_each(|part| {
-        options.clusters(part, local).iter().try_for_each(|cluster| bench.measure(part, cluster))
+        let clusters = options.clusters(part, local);
+        clusters.iter().try_for_each(|cluster| bench.measure(part, [cluster, &clusters[0]]))
     });
 
     let Bench { results, mut report, .. } = bench;
@@ -146,61 +150,74 @@ struct Bench<'b> {
 }
 
 impl Bench<'_> {
-    fn measure(&mut self, part: Part, cluster: &local::Options) -> anyhow::Result<()> {
+    /// Measures a cluster and its control, in that order.
+    fn measure(&mut self, part: Part, options: [&local::Options; 2]) -> anyhow::Result<()> {
         ensure!(!is_interrupted(), "interrupted");
-        let size = Size { nodes: cluster.nodes(), groups: cluster.groups(), cells: cluster.cells() };
+        let sizes = options.map(|it| Size { nodes: it.nodes(), groups: it.groups(), cells: it.cells() });
         let name =
-            format!("{} nodes, {}", size.nodes, if part == Part::Steady { "steady" } else { "capped" });
-        progress(&format!("{}: {name}", self.report.runs.len() + 1));
-        let mut cluster = local::start(cluster).with_context(|| name.clone())?;
-        let endpoints = local::endpoints(&cluster);
-        self.io_backends.extend(query::io_backends(&endpoints));
-        let baseline = Baseline::query(&endpoints);
+            format!("{} nodes, {}", sizes[0].nodes, if part == Part::Steady { "steady" } else { "capped" });
+        progress(&format!("{}: {name}", self.report.runs.len() / 2 + 1));
+        let start = |options| local::start(options).with_context(|| name.clone());
+        let mut clusters = [start(options[0])?, start(options[1])?];
+        let endpoints = clusters.each_ref().map(local::endpoints);
+        self.io_backends.extend(query::io_backends(&endpoints[0]));
+        let baselines = endpoints.each_ref().map(|endpoints| Baseline::query(endpoints));
         let result = match part {
-            Part::Steady => self.run_steady(&cluster, size),
-            Part::Capped => self.run_capped(&cluster, size),
+            Part::Steady => self.run_steady(&clusters, sizes),
+            Part::Capped => self.run_capped(&clusters, sizes),
         };
         // If a node has exited, report that as the cause.
-        let mut run = local::ensure_running(&mut cluster).and(result).with_context(|| name.clone())?;
-        baseline.check(&mut run);
-        run.forbid_errors(|_| true);
-        self.report.add_required_run(name, run);
+        let running = clusters.iter_mut().try_for_each(local::ensure_running);
+        let runs = running.and(result).with_context(|| name.clone())?;
+        for ((mut run, baseline), suffix) in runs.into_iter().zip(baselines).zip(["", " (control)"]) {
+            baseline.check(&mut run);
+            run.forbid_errors(|_| true);
+            self.report.add_required_run(format!("{name}{suffix}"), run);
+        }
         Ok(())
     }
 
-    fn run_steady(&mut self, cluster: &Cluster, size: Size) -> anyhow::Result<Report> {
-        let pacing = Pacing { step_ms: BURST_INTERVAL_MS, ..Pacing::default() };
-        let fleet = self.fleet(cluster, WRITES_MAX, Load::Paced(pacing))?;
-        let rate = self.options.rate * u32::from(size.groups);
-        let nodes = local::http_endpoints(cluster);
-        let run =
-            Run::start(fleet, &[Phase::paced("steady", u64::from(self.options.seconds) * 1_000, rate)])?;
-        let samples = sample_around(&run, || Sample::take(&nodes));
-        let mut report = run.finish()?;
-        let [before, after] = samples?;
+    fn run_steady(&mut self, clusters: &[Cluster; 2], sizes: [Size; 2]) -> anyhow::Result<[Report; 2]> {
+        let start = |index: usize| {
+            let pacing = Pacing { step_ms: BURST_INTERVAL_MS, ..Pacing::default() };
+            let fleet = self.fleet(&clusters[index], WRITES_MAX, Load::Paced(pacing))?;
+            let rate = self.options.rate * u32::from(sizes[index].groups);
+            Run::start(fleet, &[Phase::paced("steady", u64::from(self.options.seconds) * 1_000, rate)])
+        };
+        let nodes = clusters.each_ref().map(local::http_endpoints);
+        let (mut reports, [before, after]) =
+            run_both(start, || Ok([Sample::take(&nodes[0])?, Sample::take(&nodes[1])?]))?;
 
-        let writes_per_second = report.phases[0].writes_per_second;
-        report.highlight(format_count(writes_per_second), "writes/s");
-        self.results.steady.push(Steady::new(size, writes_per_second, &after.since(&before, 1)));
-        Ok(report)
+        let rates =
+            reports.each_mut().map(|report| highlight_rate(report, report.phases[0].writes_per_second));
+        let usage = [0, 1].map(|index| after[index].since(&before[index], 1));
+        self.results.steady.push(Steady::new(sizes[0], rates[0], &usage));
+        Ok(reports)
     }
 
-    fn run_capped(&mut self, cluster: &Cluster, size: Size) -> anyhow::Result<Report> {
-        caps::attach_nodes(cluster)?;
-        let fleet = self.fleet(cluster, self.options.clients, Load::Pairs(Mix::default()))?;
-        let run = Run::start(fleet, &[Phase::unpaced(self.options.seconds)])?;
+    fn run_capped(&mut self, clusters: &[Cluster; 2], sizes: [Size; 2]) -> anyhow::Result<[Report; 2]> {
+        caps::attach_clusters(&clusters.each_ref())?;
+        let start = |index: usize| {
+            let fleet = self.fleet(&clusters[index], self.options.clients, Load::Pairs(Mix::default()))?;
+            Run::start(fleet, &[Phase::unpaced(self.options.seconds)])
+        };
         // A scrape would spend the nodes' quotas.
-        let samples = sample_around(&run, || Sample::take(&[]));
-        let mut report = run.finish()?;
-        let [before, after] = samples?;
+        let (mut reports, [before, after]) =
+            run_both(start, || Ok((Sample::take(&[])?, caps::Sample::take()?)))?;
 
-        let writes_per_second =
-            [Operation::Acquire, Operation::Release].map(|it| report.operation(it).per_second).iter().sum();
-        report.highlight(format_count(writes_per_second), "writes/s");
-        let caps = report.caps.as_ref().context("failed to read the cgroups' counters")?;
-        let caps = caps.servers.values().copied().collect();
-        self.results.capped.push(Capped { size, writes_per_second, caps, host: after.since(&before, 1) });
-        Ok(report)
+        let [writes_per_second, control_writes_per_second] = reports.each_mut().map(|report| {
+            let rates = [Operation::Acquire, Operation::Release].map(|it| report.operation(it).per_second);
+            highlight_rate(report, rates.iter().sum())
+        });
+        let caps = after.1.since(&before.1, 1).context("failed to read the cgroups' counters")?;
+        self.results.capped.push(Capped {
+            size: sizes[0],
+            writes_per_second,
+            control_writes_per_second,
+            caps: caps.servers.into_values().collect(),
+            host: after.0.since(&before.0, 1),
+        });
+        Ok(reports)
     }
 
     /// Returns a fleet with one connection to each cell.
@@ -219,11 +236,28 @@ impl Bench<'_> {
     }
 }
 
-/// Waits for a run's measurement, with one sample at its start and one at its end.
-fn sample_around<T>(run: &Run, sample: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<[T; 2]> {
-    run.sleep_until(run.monitor.started_at());
-    let before = sample()?;
+fn highlight_rate(report: &mut Report, writes_per_second: f64) -> f64 {
+    report.highlight(format_count(writes_per_second), "writes/s");
+    writes_per_second
+}
+
+/// Runs the loads of a cluster and its control. Takes a sample at each end of the time in which both run.
+fn run_both<T>(
+    start: impl Fn(usize) -> anyhow::Result<Run>,
+    sample: impl Fn() -> anyhow::Result<T>,
+) -> anyhow::Result<([Report; 2], [T; 2])> {
+    let run = start(0)?;
+    let control = match start(1) {
+        Ok(control) => control,
+        Err(error) => return run.finish().and(Err(error)),
+    };
+    control.sleep_until(control.monitor.started_at());
+    let before = sample();
     run.watch();
+    let after = sample();
+    // Finishing a run lifts all caps.
+    control.sleep_until(control.monitor.end());
+    let (report, control) = (run.finish(), control.finish());
     ensure!(!is_interrupted(), "interrupted");
-    Ok([before, sample()?])
+    Ok(([report?, control?], [before?, after?]))
 }

@@ -16,7 +16,7 @@ use lockstep_client_core::Time;
 use lockstep_local::cleanup::is_interrupted;
 use lockstep_local::cluster::Cluster;
 
-use self::connections::{Connections, admitted_in_time};
+use self::connections::{Connections, admitted_in_time, keep_alive_limit};
 use self::fault::{Fault, Injector};
 use self::handshake_rate::HandshakeRate;
 use self::results::Results;
@@ -54,7 +54,8 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = ["endpoints", "window_ms", "restart"])]
     pub(crate) fault: Option<Fault>,
     /// Expect more clients than can return in time. Late ones may lose their locks, but the storm must end by
-    /// itself. Without a fault, clients must also be admitted at 80% of the handshake rate that established
+    /// itself. Within the keep-alive limit, clients that keep their connections must keep their locks. Without
+    /// a fault, clients must also be admitted at 80% of the handshake rate that established
     /// connections leave.
     #[arg(long, conflicts_with = "restart")]
     pub(crate) overload: bool,
@@ -65,6 +66,13 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
     let needs_rate = options.overload && options.fault.is_none();
     let handshake_rate = needs_rate.then(|| HandshakeRate::measure(&options.fleet, 1.0)).transpose()?;
     let plan = handshake_rate.as_ref().map(|rate| describe_plan(rate, &options.fleet)).transpose()?;
+    let keep_alive_limit = match options.fault {
+        Some(_) => {
+            let topology = query::topology(&options.fleet.endpoints)?;
+            Some(keep_alive_limit(&topology, options.fleet.ttl_ms, caps::percent()))
+        }
+        None => None,
+    };
     let fleet = Fleet::new(&options.fleet)?;
     // A client that is not served after its return loses its lock within one TTL.
     let linger_ms = options.fleet.ttl_ms.into();
@@ -74,7 +82,7 @@ pub(crate) fn run(options: &Options, cluster: Option<&mut Cluster>) -> anyhow::R
         }
         None => drop_connections(fleet, options.window_ms, options.restart, linger_ms)?,
     };
-    Results::new(options, &observed, handshake_rate).add_to(&mut report);
+    Results::new(options, &observed, handshake_rate, keep_alive_limit).add_to(&mut report);
     report.notes.extend(plan);
     Ok(report)
 }

@@ -37,6 +37,8 @@ pub(super) struct IdleClients {
     missing: u32,
     /// Whether a leader has replied since `returned_at`.
     is_admitted: bool,
+    /// The node that the clients have been connected to ever since they were ready.
+    kept_node: Option<String>,
     /// The clients that have lost a lock.
     losers: HashSet<u32>,
     /// The clients that have passed their local deadline.
@@ -53,6 +55,7 @@ impl IdleClients {
             returned_at: None,
             missing: 0,
             is_admitted: false,
+            kept_node: None,
             losers: HashSet::new(),
             late: HashSet::new(),
         }
@@ -69,6 +72,9 @@ impl IdleClients {
             let name = self.connection.lock_name(format_args!("held-{}", starting.lock));
             self.acquires.insert(core.acquire(starting.session, exclusive(name, WAIT_MS), now), starting);
             return;
+        }
+        if self.returned_at.is_none() && self.losers.is_empty() {
+            self.kept_node = core.node().map(str::to_owned);
         }
         self.connection.on_ready(starting.session);
         self.on_recovered(1, now);
@@ -100,6 +106,7 @@ impl IdleClients {
         {
             self.start_recovery(at);
         }
+        self.kept_node.take_if(|kept| node != Some(kept) || self.connection.group.storm.is_some());
         match *event {
             // An earlier keep-alive may have been answered by the leader that failed.
             Event::Confirmed { sessions, sent_at } if self.returned_at.is_some_and(|at| at <= sent_at) => {
@@ -144,6 +151,7 @@ impl IdleClients {
             let mut recovery = self.connection.recorder.monitor.recovery();
             recovery.losses.push(now);
             recovery.losses_while_connected += usize::from(self.missing == 0);
+            recovery.losses_on_kept_connections += usize::from(self.kept_node.is_some());
         }
     }
 
@@ -225,17 +233,22 @@ mod tests {
         Event::SessionChanged { session, condition: Condition::Jeopardy }
     }
 
-    /// Delivers events to a lock holder whose outage has just ended.
-    fn after_outage(events: impl Fn(SessionKey) -> Vec<Event>) -> Recovery {
-        let mut core = core();
+    fn holder(core: &mut impl Sessions) -> (IdleClients, SessionKey) {
         let mut clients = IdleClients::new(connection(1), 1, START);
-        clients.on_tick(&mut core, START);
+        clients.on_tick(core, START);
         for event in finish_opens(&clients.connection, &Outcome::Opened { ttl_ms: 10_000 }) {
-            clients.on_event(event, &mut core, START);
+            clients.on_event(event, core, START);
         }
         let (&call, &Starting { session, .. }) =
             clients.acquires.iter().next().expect("an acquire is pending");
-        clients.on_event(Event::Finished { call, outcome: granted(1) }, &mut core, START);
+        clients.on_event(Event::Finished { call, outcome: granted(1) }, core, START);
+        (clients, session)
+    }
+
+    /// Delivers events to a lock holder whose outage has just ended.
+    fn after_outage(events: impl Fn(SessionKey) -> Vec<Event>) -> Recovery {
+        let mut core = core();
+        let (mut clients, session) = holder(&mut core);
         clients.on_outage_end(&mut core, START);
         events(session).into_iter().for_each(|event| clients.on_event(event, &mut core, START));
         clients.connection.recorder.monitor.recovery().clone()
@@ -248,6 +261,21 @@ mod tests {
         assert_eq!(late.clients_past_deadline, 1);
         let starved = after_outage(|session| vec![CONFIRMED, jeopardy(session)]);
         assert_eq!(starved.losses_while_connected, 1);
+    }
+
+    #[test]
+    fn loss_counts_as_on_a_kept_connection_unless_the_client_has_left_its_node() {
+        for (nodes, expected) in
+            [([Some("a"), Some("a")], 1), ([Some("b"), Some("a")], 0), ([Some("a"), None], 0)]
+        {
+            let (mut clients, session) = holder(&mut core());
+            clients.kept_node = Some("a".to_owned());
+            clients.start_recovery(START);
+            clients.track_recovery(&Event::Confirmed { sessions: 0, sent_at: START }, nodes[0], START);
+            clients.track_recovery(&jeopardy(session), nodes[1], START);
+            let recovery = clients.connection.recorder.monitor.recovery();
+            assert_eq!([recovery.losses_on_kept_connections, recovery.losses_while_connected], [expected, 0]);
+        }
     }
 
     #[test]

@@ -45,8 +45,7 @@ impl Connections {
         let admitting_members = topology.group_size_min.saturating_sub(1).max(1);
         let handshake_limit = admitted_in_time(admitting_members, &handshake_rate, ttl_ms);
         let shards = topology.shards_min;
-        let keep_alive_limit =
-            rounded(f64::from(shards) * f64::from(CONNECTIONS_PER_SHARD) * f64::from(ttl_ms) / 1e3);
+        let keep_alive_limit = kept_alive(shards.into(), ttl_ms);
         let per_group = handshake_limit.min(keep_alive_limit);
         let per_cluster = per_group.saturating_mul(topology.groups);
         Connections {
@@ -61,6 +60,17 @@ impl Connections {
             per_cluster,
         }
     }
+}
+
+/// The connections whose keep-alives a group can serve if its shards have this many cores.
+fn kept_alive(cores: f64, ttl_ms: u32) -> u32 {
+    rounded(cores * f64::from(CONNECTIONS_PER_SHARD) * f64::from(ttl_ms) / 1e3)
+}
+
+/// The keep-alive limit of a whole cluster. `cpu_percent` is each node's cap, which its shards share.
+pub(super) fn keep_alive_limit(topology: &Topology, ttl_ms: u32, cpu_percent: Option<u32>) -> u32 {
+    let cores = cpu_percent.map_or(f64::MAX, |percent| f64::from(percent) / 100.0);
+    kept_alive(cores.min(topology.shards_min.into()), ttl_ms).saturating_mul(topology.groups)
 }
 
 /// The connections that `servers` servers admit before any client's deadline.
@@ -117,5 +127,6 @@ mod tests {
         let rate = HandshakeRate { per_second: 20_000.0, ..HandshakeRate::default() };
         let topology = Topology { cells: 8, groups: 2, group_size_min: 3, shards_min: 2, members: [].into() };
         assert_eq!(Connections::new(rate, true, 10_000, &topology).per_cluster, 160_000);
+        assert_eq!([None, Some(10)].map(|cap| keep_alive_limit(&topology, 10_000, cap)), [160_000, 8_000]);
     }
 }

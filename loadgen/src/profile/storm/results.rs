@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use super::handshake_rate::HandshakeRate;
 use super::{Affected, Fault, Observed, Options, highlight_recovery};
-use crate::measure::{Recovery, format_count};
+use crate::measure::{Recovery, format_count, grouped};
 use crate::report::Report;
 use crate::report::chart::{Chart, FIGURE_WIDTH, Series, document};
 
@@ -29,6 +29,9 @@ pub(super) struct Results<'r> {
     #[serde(flatten)]
     totals: Point,
     locks_lost_while_connected: usize,
+    locks_lost_on_kept_connections: usize,
+    /// In connections. Set if there is a fault.
+    keep_alive_limit: Option<u32>,
     clients_past_deadline: usize,
     /// Per connection.
     handshakes_max: f64,
@@ -68,6 +71,7 @@ impl<'r> Results<'r> {
         options: &Options,
         observed: &'r Observed,
         handshake_rate: Option<HandshakeRate>,
+        keep_alive_limit: Option<u32>,
     ) -> Results<'r> {
         let duration_ms = observed.until.ms_since(observed.from);
         let step_ms = duration_ms.div_ceil(STEPS_MAX).max(1).next_multiple_of(STEP_MS_MIN);
@@ -80,6 +84,8 @@ impl<'r> Results<'r> {
             affected: observed.affected,
             totals: Point::new(observed, duration_ms),
             locks_lost_while_connected: observed.recovery.losses_while_connected,
+            locks_lost_on_kept_connections: observed.recovery.losses_on_kept_connections,
+            keep_alive_limit,
             clients_past_deadline: observed.recovery.clients_past_deadline,
             handshakes_max: match options.fault {
                 // The endpoints of a local cluster are its nodes.
@@ -150,6 +156,16 @@ impl<'r> Results<'r> {
         let in_time = (self.totals.returned + lost).saturating_sub(self.totals.locks_lost);
         let detail = format!("{lost} lost by clients that had returned in time; at least {in_time} had");
         report.check("locks", lost == 0, detail);
+        if let Some(limit) = self.keep_alive_limit {
+            let lost = self.locks_lost_on_kept_connections;
+            let is_within = self.affected.connections <= limit as usize;
+            let detail = format!(
+                "{lost} locks lost by clients that kept their connection; the fleet is {} the keep-alive limit of {}",
+                if is_within { "within" } else { "beyond" },
+                grouped(limit)
+            );
+            report.check("kept connections", lost == 0 || !is_within, detail);
+        }
         let handshakes = self.observed.settled_handshakes;
         let handshakes_max = self.affected.connections as u64 / 100;
         let detail = format!("{handshakes} handshakes in the last half TTL; the limit is {handshakes_max}");
@@ -229,7 +245,7 @@ mod tests {
         let rate = handshake_rate.map(|per_second| HandshakeRate { per_second, ..HandshakeRate::default() });
         let mut report = Report::default();
         report.handshakes.started = handshakes;
-        Results::new(&options, observed, rate).add_to(&mut report);
+        Results::new(&options, observed, rate, Some(110)).add_to(&mut report);
         report.checks.into_iter().filter(|check| !check.passed).map(|check| check.name).collect()
     }
 
@@ -247,6 +263,15 @@ mod tests {
         observed.recovery.losses_while_connected = 1;
         observed.recovery.returns.pop();
         assert_eq!(failed_checks(&observed, 110, Some(12.0)), ["recovery", "locks"]);
+    }
+
+    #[test]
+    fn kept_connections_must_keep_their_locks_within_the_keep_alive_limit() {
+        let mut observed = observed();
+        observed.recovery.losses_on_kept_connections = 1;
+        assert_eq!(failed_checks(&observed, 110, Some(12.0)), ["kept connections"]);
+        observed.affected.connections += 1;
+        assert!(!failed_checks(&observed, 110, Some(12.0)).contains(&"kept connections".to_owned()));
     }
 
     #[test]
