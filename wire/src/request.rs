@@ -47,7 +47,7 @@ pub enum Mode {
     /// A single holder.
     #[default]
     Exclusive,
-    /// Any number of holders, all with the same fence.
+    /// Several holders, all with the same fence.
     Shared,
     /// A semaphore with at least two permits. Each holder has its own fence. See [`Mode::from_permits`].
     Permits(u16),

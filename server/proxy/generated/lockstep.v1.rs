@@ -735,7 +735,7 @@ pub enum Mode {
     Unspecified = 0,
     /// One holder.
     Exclusive = 1,
-    /// Any number of shared holders, which have the same fence.
+    /// Up to 1,024 shared holders, which have the same fence.
     Shared = 2,
     /// Up to `permits` holders, each with its own slot and fence.
     Semaphore = 3,
