@@ -290,7 +290,7 @@ func TestInvalidArgumentsStateWhatIsValid(t *testing.T) {
 		"must be positive":    create(lockstep.Config{CallTimeout: -1}),
 		"between 1s and 1m":   create(lockstep.Config{TTL: 10}),
 		"https://HOST:PORT":   create(lockstep.Config{Proxies: []string{"grpc://a:1"}}),
-		"token to a:1":        create(lockstep.Config{Proxies: []string{"a:1"}, Token: "secret"}),
+		`token to "a:1"`:      create(lockstep.Config{Proxies: []string{"a:1"}, Token: "secret"}),
 		"is plaintext":        create(lockstep.Config{TLS: &tls.Config{}, Proxies: []string{"http://a:1"}}),
 		"cannot read the CA":  create(lockstep.Config{CAFile: "missing"}),
 	} {

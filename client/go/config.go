@@ -7,18 +7,20 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"net"
+	"net/netip"
 	"net/url"
 	"os"
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
+	"unicode/utf8"
 )
 
 const defaultProxy = "127.0.0.1:7410"
@@ -26,8 +28,11 @@ const defaultProxy = "127.0.0.1:7410"
 // wellFormedToken matches the tokens of "lockstep token create".
 var wellFormedToken = regexp.MustCompile(`^lst_[0-9a-f]{64}$`)
 
+// hostName matches the characters of a host's name. url.Parse also allows quotes and other punctuation.
+var hostName = regexp.MustCompile(`^[\w.-]+$`)
+
 // Config has the settings of a [Client]. An empty field takes its value from the environment variable that it names.
-// A relative path refers to the working directory at the time of [New].
+// A relative path refers to the working directory at the time of [New]. A file can have up to 4 MiB.
 type Config struct {
 	// Proxies lists addresses as host:port or as URLs. The client uses one IP address at a time. If that fails, it moves
 	// to the next, and resolves the name again. The default is LOCKSTEP_PROXY (comma-separated), or 127.0.0.1:7410.
@@ -42,7 +47,7 @@ type Config struct {
 	// CallTimeout is how long a call that does not wait for a lock retries during an outage, unless its context ends
 	// first. It applies to [Try], reads, [Lock.SetValue], and renewing or resuming a lease. The default is 10 s.
 	CallTimeout time.Duration
-	// ClientID is the label of up to 128 bytes that others see on this client's locks. The default is HOST/PID.
+	// ClientID is the label of up to 128 bytes of UTF-8 that others see on this client's locks. The default is HOST/PID.
 	ClientID string
 	// Logger receives warnings about lost, discarded and nested locks, and at most one about retries every 10 s. The
 	// default is [slog.Default]. The client calls it in the background, and drops warnings if it stays blocked.
@@ -61,7 +66,8 @@ type Config struct {
 	// TLS enables TLS with custom settings, instead of the three files.
 	TLS *tls.Config
 
-	// Token is a bearer token. It needs TLS, except on loopback. The default is LOCKSTEP_AUTH_TOKEN.
+	// Token is a bearer token. It needs TLS, except on loopback. Surrounding whitespace and a byte-order mark are ignored.
+	// The default is LOCKSTEP_AUTH_TOKEN, unless a token file is set.
 	Token string
 	// TokenFile has the token instead, and is read for each request. While it is missing or malformed, the previous
 	// token applies. The default is LOCKSTEP_TOKEN_FILE.
@@ -92,8 +98,10 @@ func (c Config) withDefaults() (Config, error) {
 		c.KeyFile = cmp.Or(c.KeyFile, getenv("LOCKSTEP_TLS_KEY"))
 	}
 	if c.Token == "" && c.TokenFile == "" {
-		c.Token = getenv("LOCKSTEP_AUTH_TOKEN")
 		c.TokenFile = getenv("LOCKSTEP_TOKEN_FILE")
+		if c.TokenFile == "" {
+			c.Token = getenv("LOCKSTEP_AUTH_TOKEN")
+		}
 	}
 	for _, path := range []*string{&c.CAFile, &c.CertFile, &c.KeyFile, &c.TokenFile} {
 		absolute, err := absolutePath(*path)
@@ -134,6 +142,8 @@ func (c Config) validate() error {
 		return fmt.Errorf("CallTimeout must be positive, got %v", c.CallTimeout)
 	case len(c.ClientID) > 128:
 		return fmt.Errorf("ClientID must have at most 128 bytes, got %d", len(c.ClientID))
+	case !utf8.ValidString(c.ClientID):
+		return fmt.Errorf("ClientID must be UTF-8, got %q", c.ClientID)
 	case c.TLS != nil && c.hasTLSFiles():
 		return errors.New("set either TLS, or CAFile, CertFile and KeyFile")
 	case (c.CertFile == "") != (c.KeyFile == ""):
@@ -156,26 +166,22 @@ func (c Config) tlsAdvice() string {
 	return "check the proxy's address, the CA and the client certificate"
 }
 
-// withoutPath removes the path from a file error, in case it is the secret itself, passed by mistake.
-func withoutPath(err error) error {
-	var pathError *fs.PathError
-	if errors.As(err, &pathError) {
-		err = pathError.Err
-	}
-	return fmt.Errorf("%w; the setting takes the path of a readable file, not its contents", err)
-}
-
 // token returns the current bearer token, or "" if none is configured.
 func (c Config) token() (string, error) {
-	token := c.Token
+	if c.Token == "" && c.TokenFile == "" {
+		return "", nil
+	}
+	token, source := c.Token, "token"
 	if c.TokenFile != "" {
-		content, err := os.ReadFile(c.TokenFile)
+		content, err := readFile(c.TokenFile)
 		if err != nil {
-			return "", fmt.Errorf("cannot read the token file (LOCKSTEP_TOKEN_FILE or Config.TokenFile): %w", withoutPath(err))
+			return "", fmt.Errorf("cannot read the token file (LOCKSTEP_TOKEN_FILE or Config.TokenFile): %w", err)
 		}
-		if token = strings.TrimSpace(string(content)); token == "" {
-			return "", errors.New("the token file is empty")
-		}
+		token = string(content)
+		source = "token file"
+	}
+	if token = strings.TrimSpace(strings.TrimPrefix(token, "\uFEFF")); token == "" {
+		return "", fmt.Errorf("the %s is empty", source)
 	}
 	if strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
 		return "", errors.New("the token must be one word of printable ASCII")
@@ -237,19 +243,28 @@ func (c Config) proxyURL(address string) (*url.URL, error) {
 		text = "http://" + text
 	}
 	u, err := url.Parse(text)
-	if err != nil || u.Hostname() == "" || (!isURL && u.Port() == "") || (u.Scheme != "http" && u.Scheme != "https") {
+	if err != nil || !isHTTPAddress(u) || (!isURL && u.Port() == "") {
 		return nil, fmt.Errorf("a proxy must be HOST:PORT, http://HOST:PORT or https://HOST:PORT, got %q", address)
 	}
 	if u.Scheme == "http" {
 		if hasTLS {
-			return nil, fmt.Errorf("TLS is configured, but the proxy %s is plaintext; use https://", address)
+			return nil, fmt.Errorf("TLS is configured, but the proxy %q is plaintext; use https://", address)
 		}
 		isLoopback := u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()
 		if !isLoopback && (c.Token != "" || c.TokenFile != "") {
-			return nil, fmt.Errorf("cannot send a token to %s in plaintext; set a CA, or use https://", address)
+			return nil, fmt.Errorf("cannot send a token to %q in plaintext; set a CA, or use https://", address)
 		}
 	}
 	return url.Parse(u.Scheme + "://" + u.Host + strings.TrimSuffix(u.EscapedPath(), "/"))
+}
+
+// isHTTPAddress reports whether a URL has an HTTP scheme, a possible host and port, and no stray quote.
+func isHTTPAddress(u *url.URL) bool {
+	_, ipErr := netip.ParseAddr(u.Hostname())
+	isHost := ipErr == nil || hostName.MatchString(u.Hostname())
+	port, portErr := strconv.ParseUint(u.Port(), 10, 16)
+	isPort := u.Port() == "" || portErr == nil && port > 0
+	return (u.Scheme == "http" || u.Scheme == "https") && isHost && isPort && !strings.ContainsAny(u.Path, `"'`)
 }
 
 func checkRange[T cmp.Ordered](what string, value, lowest, highest T) error {

@@ -151,7 +151,7 @@ func annotate(operation, name string, err error) error {
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("lockstep: %s %s: %w", operation, name, err)
+	return fmt.Errorf("lockstep: %s %q: %w", operation, name, err)
 }
 
 // invalid marks an error as [ErrInvalid], unless it is nil.

@@ -129,6 +129,9 @@ func (l *Lease) renew(ctx context.Context, ttl time.Duration) error {
 }
 
 func (c *Client) renewLease(ctx context.Context, name, key string, ttl time.Duration) (*grant, error) {
+	if err := checkText("a lease's key", key); err != nil {
+		return nil, err
+	}
 	var reply struct {
 		Grant grant `json:"grant"`
 	}

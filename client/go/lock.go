@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -91,7 +92,7 @@ type endError struct {
 }
 
 func (e *endError) Error() string {
-	message := "lockstep: " + e.name
+	message := "lockstep: " + strconv.Quote(e.name)
 	for _, cause := range e.causes {
 		message += ": " + cause.Error()
 	}
@@ -171,7 +172,7 @@ func (l *Lock) check() error {
 	}
 	isSessionConfirmed := l.claim == nil || l.claim.session.isConfirmed()
 	if !l.life.isConfirmed() || !isSessionConfirmed {
-		return cmp.Or(l.Err(), fmt.Errorf("lockstep: %s: %w", l.name, errUnconfirmed))
+		return cmp.Or(l.Err(), fmt.Errorf("lockstep: %q: %w", l.name, errUnconfirmed))
 	}
 	return nil
 }

@@ -113,7 +113,7 @@ func (s *LockSet) Locks() []*Lock { return slices.Clone(s.locks) }
 func (s *LockSet) FenceOf(name string) (uint64, error) {
 	index := slices.IndexFunc(s.locks, func(lock *Lock) bool { return lock.name == name })
 	if index < 0 {
-		return 0, fmt.Errorf("lockstep: %w: %s is not in this set of locks", ErrInvalid, name)
+		return 0, fmt.Errorf("lockstep: %w: %q is not in this set of locks", ErrInvalid, name)
 	}
 	if err := s.Err(); err != nil {
 		return 0, err

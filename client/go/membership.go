@@ -73,7 +73,7 @@ func (m *membership) run(ctx context.Context) error {
 	m.update(func() { m.session = session })
 	// The end of the session invalidates every fence and closes it, even if work is stuck.
 	context.AfterFunc(session.ctx, func() {
-		m.leave(fmt.Errorf("lockstep: %s: %w: %w", m.name, ErrLost, session.err()))
+		m.leave(fmt.Errorf("lockstep: %q: %w: %w", m.name, ErrLost, session.err()))
 	})
 
 	value := memberValue{count: m.count, id: m.config.ID, stuck: m.supervisor.stuckIndexes()}

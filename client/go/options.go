@@ -28,7 +28,7 @@ type settings struct {
 	waitUntil waitUntil
 }
 
-// Shared acquires a reader lock. Any number of shared holders can coexist, and they have the same fence.
+// Shared acquires a reader lock. Up to 1,024 shared holders can coexist, and they have the same fence.
 func Shared() Option {
 	return func(s *settings) { s.mode = "MODE_SHARED" }
 }
@@ -154,6 +154,14 @@ func namespaceOf(name string) (string, error) {
 		return "", fmt.Errorf("%w: a lock name is UTF-8 of the form /ls/NAMESPACE/PATH, got %q", ErrInvalid, name)
 	}
 	return namespace, nil
+}
+
+// checkText refuses text that the JSON encoder would alter. It does not repeat the text, which may be a secret.
+func checkText(what, text string) error {
+	if !utf8.ValidString(text) {
+		return fmt.Errorf("%w: %s must be UTF-8", ErrInvalid, what)
+	}
+	return nil
 }
 
 func checkPrefix(path string) error {

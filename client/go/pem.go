@@ -7,9 +7,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/pem"
-	"errors"
 	"fmt"
-	"os"
 	"strings"
 )
 
@@ -19,9 +17,9 @@ var pemRepairs = strings.NewReplacer("-----\uFEFF", "-----\n", "\uFEFF", "", "--
 // readPEM returns a file's content in the form that the standard library accepts. It rejects an unreadable
 // certificate, which that library would skip.
 func readPEM(path string) ([]byte, error) {
-	raw, err := os.ReadFile(path)
+	raw, err := readFile(path)
 	if err != nil {
-		return nil, withoutPath(err)
+		return nil, err
 	}
 	content := []byte(pemRepairs.Replace(string(raw)))
 	count := 0
@@ -31,11 +29,11 @@ func readPEM(path string) ([]byte, error) {
 		}
 		count++
 		if _, err := x509.ParseCertificate(block.Bytes); err != nil {
-			return nil, fmt.Errorf("%s has an unreadable certificate: %w", path, err)
+			return nil, fmt.Errorf("%q has an unreadable certificate: %w", path, err)
 		}
 	}
 	if count < bytes.Count(content, []byte("-----BEGIN CERTIFICATE-----")) {
-		return nil, fmt.Errorf("%s has an unreadable certificate: its PEM encoding is damaged", path)
+		return nil, fmt.Errorf("%q has an unreadable certificate: its PEM encoding is damaged", path)
 	}
 	return content, nil
 }
@@ -51,7 +49,7 @@ func (c Config) loadCAs() (*x509.CertPool, error) {
 	}
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(content) {
-		return nil, errors.New(c.CAFile + " has no PEM certificate")
+		return nil, fmt.Errorf("%q has no PEM certificate", c.CAFile)
 	}
 	return pool, nil
 }

@@ -73,6 +73,9 @@ func (c *Client) Get(ctx context.Context, name string) (LockInfo, error) {
 //
 // The hold can end right after the check, so only a fence protects a write.
 func (c *Client) Check(ctx context.Context, name string, token uint64, session string) (TokenInfo, error) {
+	if err := checkText("a session id", session); err != nil {
+		return TokenInfo{}, annotate("check", name, err)
+	}
 	var info TokenInfo
 	body := fields{"name": name, "token": token, "session_id": session}
 	if err := c.call(ctx, &request{method: methodCheckToken, name: name, body: body}, &info); err != nil {

@@ -70,8 +70,8 @@ type Elector struct {
 // NewElector campaigns in the background until [Elector.Close], through outages. It fails with [lockstep.ErrInvalid].
 // A later error, such as [lockstep.ErrDenied], is logged and retried every 10 s.
 func NewElector(client *lockstep.Client, config ElectorConfig) (*Elector, error) {
-	if !lockName.MatchString(config.Name) {
-		return nil, fmt.Errorf("gocronlock: %w: Name must have the form /ls/NAMESPACE/PATH, got %q", lockstep.ErrInvalid, config.Name)
+	if !isLockName(config.Name) {
+		return nil, fmt.Errorf("gocronlock: %w: Name must be UTF-8 of the form /ls/NAMESPACE/PATH, got %q", lockstep.ErrInvalid, config.Name)
 	}
 	if config.MaxSkew < 0 {
 		return nil, fmt.Errorf("gocronlock: %w: MaxSkew must be positive, got %v", lockstep.ErrInvalid, config.MaxSkew)
@@ -117,7 +117,7 @@ func (e *Elector) NewJob(scheduler gocron.Scheduler, name string, schedule gocro
 		if _, isActive := e.active.LoadOrStore(name, nil); isActive {
 			// gocron discards the error unless the job has a listener.
 			e.logger.WarnContext(ctx, "gocronlock: skipped a run", "job", name, "error", errStillRunning)
-			return fmt.Errorf("gocronlock: job %s: %w", name, errStillRunning)
+			return fmt.Errorf("gocronlock: job %q: %w", name, errStillRunning)
 		}
 		defer e.active.Delete(name)
 		return work.run(ctx, lock)

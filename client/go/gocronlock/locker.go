@@ -51,8 +51,8 @@ type Locker struct {
 
 // NewLocker returns a locker, or [lockstep.ErrInvalid]. It does not connect.
 func NewLocker(client *lockstep.Client, config LockerConfig) (*Locker, error) {
-	if !lockName.MatchString(config.Prefix + "/job") {
-		return nil, fmt.Errorf("gocronlock: %w: Prefix must have the form /ls/NAMESPACE or /ls/NAMESPACE/PATH, got %q", lockstep.ErrInvalid, config.Prefix)
+	if !isLockName(config.Prefix + "/job") {
+		return nil, fmt.Errorf("gocronlock: %w: Prefix must be UTF-8 of the form /ls/NAMESPACE or /ls/NAMESPACE/PATH, got %q", lockstep.ErrInvalid, config.Prefix)
 	}
 	if config.Period < time.Second || config.Period > 24*time.Hour {
 		return nil, fmt.Errorf("gocronlock: %w: Period must be between 1s and 24h (use 24h for rarer jobs), got %v",
@@ -134,7 +134,7 @@ func (l *Locker) skip(ctx context.Context, job string, err error) error {
 		// A locker has no Close that could do this.
 		l.logger.Flush()
 	}
-	return fmt.Errorf("gocronlock: job %s: %w", job, err)
+	return fmt.Errorf("gocronlock: job %q: %w", job, err)
 }
 
 func (l *Locker) isTooSoon(job string) bool {

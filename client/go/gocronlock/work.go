@@ -7,12 +7,15 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"unicode/utf8"
 
 	"lockstep"
 )
 
-// lockName rejects the usual mistakes at startup. The cluster checks the details.
 var lockName = regexp.MustCompile(`^/ls(/[^/]+){2,}$`)
+
+// isLockName rejects the usual mistakes at startup. The cluster checks the details.
+func isLockName(name string) bool { return utf8.ValidString(name) && lockName.MatchString(name) }
 
 var errIncompleteJob = fmt.Errorf("gocronlock: %w: a job needs a name and a function", lockstep.ErrInvalid)
 

@@ -84,7 +84,7 @@ func (f *Fake) Revoke(t testing.TB, name string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if !f.table.revoke(name) {
-		t.Fatalf("%s has no holder to revoke", name)
+		t.Fatalf("%q has no holder to revoke", name)
 	}
 	for _, client := range f.clients {
 		testhook.Revoke(client, name)

@@ -69,7 +69,7 @@ func Start() (*Server, error) {
 	s.process.Stderr = &stderr
 	if err := s.start(); err != nil {
 		s.Close()
-		return nil, fmt.Errorf("locksteptest: cannot start %s dev: %w\n%s", binary, err, &stderr)
+		return nil, fmt.Errorf("locksteptest: cannot start %q dev: %w\n%s", binary, err, &stderr)
 	}
 	return s, nil
 }
@@ -147,7 +147,7 @@ func (s *Server) WaitFor(t testing.TB, name string, holders, waiters int) {
 			return
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("%s has %d holders and %d waiters, want %d and %d", name, lock.HolderCount, lock.WaiterCount, holders, waiters)
+			t.Fatalf("%q has %d holders and %d waiters, want %d and %d", name, lock.HolderCount, lock.WaiterCount, holders, waiters)
 		}
 	}
 }
@@ -190,7 +190,7 @@ func (s *Server) revoke(t testing.TB, name string, flags ...string) {
 	t.Helper()
 	holders := s.get(t, name).Holders
 	if len(holders) == 0 {
-		t.Fatalf("%s has no holder to revoke", name)
+		t.Fatalf("%q has no holder to revoke", name)
 	}
 	for _, holder := range holders {
 		if _, err := s.run(append([]string{"revoke", name, holder.Token, "--session", holder.Session}, flags...)...); err != nil {
@@ -210,7 +210,7 @@ func (s *Server) run(arguments ...string) ([]byte, error) {
 	command.Stderr = &stderr
 	output, err := command.Output()
 	if err != nil {
-		return nil, fmt.Errorf("lockstep %s: %w: %s", strings.Join(arguments, " "), err, &stderr)
+		return nil, fmt.Errorf("lockstep with the arguments %q: %w: %s", arguments, err, &stderr)
 	}
 	return output, nil
 }
