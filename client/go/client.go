@@ -15,6 +15,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"lockstep/internal/logqueue"
@@ -29,6 +30,8 @@ type Client struct {
 	reporter    reporter
 	callTimeout time.Duration
 	holds       holdIndex
+	// setbacks counts the events that outdate the [survey] of a lock set.
+	setbacks atomic.Uint64
 
 	// open ends when Close is called. cleanup ends when the close finishes, so that renewals and releases can still be sent.
 	open, cleanup       context.Context

@@ -34,3 +34,23 @@ func (l *Lock) StopSessionTimer() bool {
 	defer s.mu.Unlock()
 	return s.timer.Stop()
 }
+
+// BlockHold makes every check of the client's only hold of a lock wait, until unblock is called.
+func (c *Client) BlockHold(name string) (unblock func()) {
+	life := c.holds.current(name)[0].life
+	life.mu.Lock()
+	return life.mu.Unlock
+}
+
+// StopTimer reports whether the timer of the lock's max-hold was still pending.
+func (l *Lock) StopTimer() bool {
+	l.life.mu.Lock()
+	defer l.life.mu.Unlock()
+	return l.life.timer.Stop()
+}
+
+// RenewSession sends a keep-alive for the lock's session, and waits for its result.
+func (l *Lock) RenewSession() { l.claim.session.renew() }
+
+// EndSession ends the lock's session, as a reply of the cluster would.
+func (l *Lock) EndSession() { l.claim.session.end(errSessionEnded) }

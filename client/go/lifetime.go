@@ -4,7 +4,9 @@ package lockstep
 
 import (
 	"context"
+	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"lockstep/internal/clock"
@@ -34,6 +36,10 @@ type lifetime struct {
 	// timer is nil if there is no deadline.
 	timer        *time.Timer
 	isConfirming bool
+	// setbacks, if set, is incremented before a loss, and before the deadline on the wall clock moves back. See [survey].
+	setbacks *atomic.Uint64
+	// onEnd, if set, is called with the mutex, before the end is visible.
+	onEnd func(cause error)
 }
 
 func newLifetime(parent context.Context, expired error) *lifetime {
@@ -46,10 +52,44 @@ func newLifetime(parent context.Context, expired error) *lifetime {
 func (l *lifetime) end(cause error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.cancel(cause)
+	l.endLocked(cause)
 	if l.timer != nil {
 		l.timer.Stop()
 	}
+}
+
+func (l *lifetime) endLocked(cause error) {
+	if l.ctx.Err() != nil {
+		return
+	}
+	if l.setbacks != nil && !errors.Is(cause, ErrReleased) && !errors.Is(cause, ErrClosed) {
+		l.setbacks.Add(1)
+	}
+	if l.onEnd != nil {
+		l.onEnd(cause)
+	}
+	l.cancel(cause)
+}
+
+// reportTo sets setbacks and onEnd. It calls onEnd at once if the lifetime has ended.
+func (l *lifetime) reportTo(setbacks *atomic.Uint64, onEnd func(cause error)) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if err := l.errLocked(); err != nil {
+		onEnd(err)
+	}
+	l.setbacks = setbacks
+	l.onEnd = onEnd
+}
+
+// limit returns the earlier of an instant and the deadline, on each clock.
+func (l *lifetime) limit(instant clock.Instant) clock.Instant {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.timer == nil {
+		return instant
+	}
+	return instant.Min(l.deadline)
 }
 
 // err returns why the lifetime has ended, or nil. It reads the clock, because the timer is late after a pause.
@@ -61,7 +101,7 @@ func (l *lifetime) err() error {
 
 func (l *lifetime) errLocked() error {
 	if l.timer != nil && time.Until(l.deadline.Monotonic) <= 0 {
-		l.cancel(l.expired)
+		l.endLocked(l.expired)
 	}
 	return context.Cause(l.ctx)
 }
@@ -101,6 +141,9 @@ func (l *lifetime) extend(sentAt clock.Instant, v validity) {
 		return
 	}
 	deadline := sentAt.Add(millis(v.WaitedMS + *v.ValidMS))
+	if l.setbacks != nil && deadline.Wall.Before(l.deadline.Wall) {
+		l.setbacks.Add(1)
+	}
 	// Keeping the later one would disable the check after a backward step of the wall clock.
 	l.deadline.Wall = deadline.Wall
 	if deadline.Monotonic.After(l.deadline.Monotonic) {

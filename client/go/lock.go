@@ -34,7 +34,7 @@ type lockState struct {
 	// claim is nil for a lease.
 	claim *claim
 	// set is nil unless the application has received the lock in a set.
-	set atomic.Pointer[LockSet]
+	set atomic.Pointer[setState]
 
 	releaseRequested context.Context
 	requestRelease   context.CancelFunc
@@ -103,8 +103,8 @@ func (e *endError) Unwrap() []error { return e.causes }
 
 func (l *Lock) lose(reason error) {
 	l.life.end(l.lost(reason))
-	if reason != ErrClosed && errors.Is(l.life.err(), ErrClosed) {
-		l.isLostAfterClose.Store(true)
+	if reason != ErrClosed && errors.Is(l.life.err(), ErrClosed) && !l.isLostAfterClose.Swap(true) {
+		l.client.setbacks.Add(1)
 	}
 }
 
@@ -128,7 +128,7 @@ func (l *Lock) mustExpire() bool {
 // owesSetDelay reports whether the lock must keep its lock-delay because its set is lost.
 func (l *Lock) owesSetDelay() bool {
 	set := l.set.Load()
-	return l.hasLockDelay && set != nil && set.isLost()
+	return l.hasLockDelay && set != nil && set.current().isLost
 }
 
 // Name returns the name of the lock.

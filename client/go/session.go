@@ -87,6 +87,7 @@ func (c *Client) openSession(ctx context.Context, r *request) (*session, error) 
 	s.releasing, s.endReleasing = context.WithCancel(c.cleanup)
 	s.window = newWindow(s.barrier)
 	s.confirm = s.renew
+	s.setbacks = &c.setbacks
 	s.extend(r.sentAt, reply.validity)
 	return s, nil
 }

@@ -30,6 +30,17 @@ func (i Instant) Add(duration time.Duration) Instant {
 	return Instant{Monotonic: i.Monotonic.Add(duration), Wall: i.Wall.Add(duration)}
 }
 
+// Min returns the earlier time on each clock.
+func (i Instant) Min(other Instant) Instant {
+	if other.Monotonic.Before(i.Monotonic) {
+		i.Monotonic = other.Monotonic
+	}
+	if other.Wall.Before(i.Wall) {
+		i.Wall = other.Wall
+	}
+	return i
+}
+
 // Step moves the wall clock that [Now] reads. A forward step looks like a suspend.
 func Step(duration time.Duration) {
 	wallOffset.Add(int64(duration))
