@@ -71,10 +71,9 @@ func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
 	}
 	s.mu.Lock()
 	c.changes = s.changes
-	isContended := s.pending[r.name] > 0
-	s.pending[r.name]++
+	isContended := s.beginPendingLocked(r)
 	s.mu.Unlock()
-	defer s.endPending(r.name)
+	defer s.endPending(r)
 	c.requestID = s.lastRequestID.Add(1)
 	r.body["request_id"] = c.requestID
 	r.id = c.requestID
@@ -94,12 +93,30 @@ func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
 	return poll(ctx, s.call, r)
 }
 
-func (s *session) endPending(name string) {
+// beginPendingLocked counts an acquire, and reports whether it may have to wait for another pending one. Shared acquires
+// do not wait for each other.
+func (s *session) beginPendingLocked(r *request) (isContended bool) {
+	pending := s.pending[r.name]
+	pending.total++
+	if r.isShared {
+		pending.shared++
+	}
+	s.pending[r.name] = pending
+	return pending.total > 1 && pending.shared < pending.total
+}
+
+func (s *session) endPending(r *request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.pending[name]--
-	if s.pending[name] == 0 {
-		delete(s.pending, name)
+	pending := s.pending[r.name]
+	pending.total--
+	if r.isShared {
+		pending.shared--
+	}
+	if pending.total == 0 {
+		delete(s.pending, r.name)
+	} else {
+		s.pending[r.name] = pending
 	}
 }
 

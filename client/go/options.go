@@ -131,6 +131,7 @@ func (s settings) request(name string) *request {
 		isLongPoll:    s.waitUntil.remaining() > 0,
 		hasLockDelay:  s.lockDelay != 0,
 		isExclusive:   s.mode == "MODE_EXCLUSIVE",
+		isShared:      s.mode == "MODE_SHARED",
 		quotaDeadline: s.waitUntil,
 	}
 }

@@ -109,6 +109,8 @@ type request struct {
 	hasLockDelay bool
 	// isExclusive means that this is an acquire of an exclusive lock.
 	isExclusive bool
+	// isShared means that this is an acquire of a reader lock.
+	isShared bool
 	// isOptional means that the call is retried only through an outage. A proxy or load balancer may not know its method.
 	isOptional bool
 	// onSend, if set, is called before each attempt that is not part of a batch.

@@ -49,7 +49,11 @@ type session struct {
 	changes uint64
 	locks   map[uint64]*claim
 	// pending counts the acquires of each name that have no outcome yet.
-	pending map[string]int
+	pending map[string]pendingAcquires
+}
+
+type pendingAcquires struct {
+	total, shared int
 }
 
 // openSession completes and sends r, whose name is the namespace.
@@ -82,7 +86,7 @@ func (c *Client) openSession(ctx context.Context, r *request) (*session, error) 
 		renewed:   make(chan struct{}, 1),
 		usedAt:    time.Now(),
 		locks:     map[uint64]*claim{},
-		pending:   map[string]int{},
+		pending:   map[string]pendingAcquires{},
 	}
 	s.releasing, s.endReleasing = context.WithCancel(c.cleanup)
 	s.window = newWindow(s.barrier)
