@@ -31,6 +31,15 @@ type grant struct {
 	sentAt           clock.Instant
 }
 
+// A claimReply is the reply to an acquire or a release. One type for both lets a batch be decoded in one pass.
+type claimReply struct {
+	Outcome     string `json:"outcome"`
+	Grant       *grant `json:"grant"`
+	GraceLeftMs int64  `json:"grace_left_ms"`
+	// Released is nil for an acquire.
+	Released *bool `json:"released"`
+}
+
 // Do acquires a lock, calls work, and releases the lock, even if work panics.
 //
 // The work's context ends with ctx, or when the lock is lost. Its [context.Cause] then matches [ErrLost], and so does
@@ -41,7 +50,8 @@ type grant struct {
 // a loss, with an error that also matches [ErrClosed], but the cluster keeps the lock until the work returns. Do waits
 // up to 2 s for the release, which then continues in the background.
 func (c *Client) Do(ctx context.Context, name string, work func(context.Context, *Lock) error, options ...Option) error {
-	lock, err := c.Acquire(ctx, name, options...)
+	// The lock is always released, so it needs no handle with a finalizer.
+	lock, err := c.acquire(ctx, name, newSettings(options), c.acquireInSession)
 	if err != nil {
 		return err
 	}
@@ -171,12 +181,9 @@ func (c *Client) wait(ctx context.Context, name string, settings settings, once 
 // poll repeats an acquire while it is queued.
 func poll(ctx context.Context, call func(context.Context, *request, any) error, r *request) (*grant, error) {
 	for {
-		var reply struct {
-			Outcome     string `json:"outcome"`
-			Grant       *grant `json:"grant"`
-			GraceLeftMs int64  `json:"grace_left_ms"`
-		}
-		err := call(ctx, r, &reply)
+		r.reply = claimReply{}
+		err := call(ctx, r, &r.reply)
+		reply := r.reply
 		switch {
 		case err != nil:
 			return nil, err

@@ -3,10 +3,8 @@
 package lockstep
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"io"
 	"runtime"
@@ -64,8 +62,8 @@ type batchedCall struct {
 }
 
 type batchResult struct {
-	Reply json.RawMessage `json:"reply"`
-	Error *ServerError    `json:"error"`
+	Reply *claimReply  `json:"reply"`
+	Error *ServerError `json:"error"`
 }
 
 func newBatcher(t *transport, m method) *batcher {
@@ -90,7 +88,7 @@ func (b *batcher) attempt(ctx context.Context, r *request, read func(io.Reader) 
 	}
 
 	r.mayHaveExecuted = call.mayHaveExecuted
-	err := call.readReply(read)
+	err := call.copyReply(r)
 	if err == nil {
 		r.isBatched = true
 		return call.route, nil
@@ -111,15 +109,20 @@ func (c *batchedCall) isReturned() bool {
 	return c.failure == nil && c.Error == nil && c.Reply == nil
 }
 
-// readReply passes the call's reply to read, or returns the error of the batch or of the call.
-func (c *batchedCall) readReply(read func(io.Reader) error) error {
+// copyReply sets r.reply, or returns the error of the batch or of the call.
+func (c *batchedCall) copyReply(r *request) error {
 	if c.failure != nil {
 		return c.failure
 	}
 	if c.Error != nil {
 		return c.Error
 	}
-	return read(bytes.NewReader(c.Reply))
+	// This stands for the check of a single reply's marker.
+	if r.method == methodAcquire && c.Reply.Outcome == "" || r.method == methodRelease && c.Reply.Released == nil {
+		return errNotProxy
+	}
+	r.reply = *c.Reply
+	return nil
 }
 
 // singleRetry reports whether a call may have failed only because it was in a batch, and when to repeat it alone. Such a

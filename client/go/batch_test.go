@@ -4,6 +4,7 @@ package lockstep
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -84,5 +85,26 @@ func TestContendedAcquireJoinsABatchOnlyIfItCannotWaitForTheOthers(t *testing.T)
 				t.Errorf("joins a batch: got %v, want %v", got, test.joins)
 			}
 		})
+	}
+}
+
+func TestReplyInABatchMustHaveTheResultOfItsMethod(t *testing.T) {
+	for _, test := range []struct {
+		method method
+		result string
+		want   error
+	}{
+		{methodAcquire, `{"reply":{"outcome":"OUTCOME_QUEUED"}}`, nil},
+		{methodAcquire, `{"reply":{"released":true}}`, errNotProxy},
+		{methodRelease, `{"reply":{"released":false}}`, nil},
+		{methodRelease, `{"reply":{}}`, errNotProxy},
+	} {
+		call := &batchedCall{}
+		if err := json.Unmarshal([]byte(test.result), &call.batchResult); err != nil {
+			t.Fatal(err)
+		}
+		if err := call.copyReply(&request{method: test.method}); err != test.want {
+			t.Errorf("%s, %s: got %v, want %v", test.method.name, test.result, err, test.want)
+		}
 	}
 }

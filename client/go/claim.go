@@ -189,15 +189,13 @@ func (c *claim) release() error {
 	if ended != nil || !c.remove() {
 		return nil
 	}
-	var reply struct {
-		Released bool `json:"released"`
-	}
 	r := &request{method: methodRelease, name: c.lock.name, body: fields{"name": c.lock.name, "token": c.lock.token}}
 	r.id = c.requestID
 	r.batcher = c.session.releases
-	err := c.drop(r, &reply)
+	err := c.drop(r, &r.reply)
+	isReleased := r.reply.Released != nil && *r.reply.Released
 	// If this client has ended the session, its own close may have overtaken the release.
-	hasEnded := err == nil && !reply.Released || endsSession(err) && c.session.err() == errSessionEnded
+	hasEnded := err == nil && !isReleased || endsSession(err) && c.session.err() == errSessionEnded
 	if hasEnded && !r.mayHaveExecuted {
 		return errHoldEnded
 	}

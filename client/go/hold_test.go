@@ -202,3 +202,16 @@ func TestLeaseIsAnOwnHoldUntilAnotherProcessReleasesIt(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+func TestLockOfABlockHasNoFinalizer(t *testing.T) {
+	client, name := setUp(t)
+	// The runtime ends the process if an object gets a second finalizer.
+	probe := func(_ context.Context, lock *lockstep.Lock) error {
+		runtime.SetFinalizer(lock, func(*lockstep.Lock) {})
+		return nil
+	}
+	expect(t, client.Do(background, name, probe), nil)
+	expect(t, client.DoAll(background, []string{name}, func(ctx context.Context, set *lockstep.LockSet) error {
+		return probe(ctx, set.Locks()[0])
+	}), nil)
+}

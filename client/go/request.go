@@ -99,8 +99,9 @@ type request struct {
 	encoded []byte
 	// id is the request id of an acquire or of its release, which orders the calls of a batch.
 	id uint64
-	// batcher, if set, makes the first attempt.
+	// batcher, if set, makes the first attempt. A batch delivers its result in reply, so the call must decode into that too.
 	batcher *batcher
+	reply   claimReply
 	// name is the lock or namespace, for logs.
 	name string
 	// isLongPoll means that the proxy may delay its response on purpose.
