@@ -62,7 +62,7 @@ func New(config Config) (*Client, error) {
 		logger:      logger,
 		reporter:    reporter{config.Listener, config.Logger},
 		callTimeout: config.CallTimeout,
-		holds:       holdIndex{locks: map[string]map[*lockState]*Lock{}},
+		holds:       holdIndex{locks: map[holdKey]map[*lockState]*Lock{}},
 		blocksEnded: make(chan struct{}),
 		closed:      make(chan struct{}),
 		namespaces:  map[string]*namespace{},

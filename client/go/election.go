@@ -83,9 +83,8 @@ func (c *Client) campaign(ctx context.Context, name string, options []Option) (*
 // [Lock.Fence] would succeed. A lease does not count. It never blocks, so it suits a health check or a gauge. Only a fence
 // protects a write.
 func (c *Client) IsLeader(name string) bool {
-	return slices.ContainsFunc(c.holds.current(name), func(lock *Lock) bool {
-		return lock.claim != nil && lock.claim.isExclusive && lock.check() == nil
-	})
+	exclusive := c.holds.list(holdKey{name: name, isExclusive: true})
+	return slices.ContainsFunc(exclusive, func(lock *Lock) bool { return lock.check() == nil })
 }
 
 // Observe yields the leader of an election, or nil if there is none, at first and after each change.

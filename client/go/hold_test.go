@@ -215,3 +215,14 @@ func TestLockOfABlockHasNoFinalizer(t *testing.T) {
 		return probe(ctx, set.Locks()[0])
 	}), nil)
 }
+
+func TestIsLeaderChecksNoReader(t *testing.T) {
+	client, name := setUp(t)
+	defer must(client.Acquire(background, name, lockstep.Shared())).Release(background)
+	defer client.BlockHold(name)()
+	isLeader := make(chan bool, 1)
+	go func() { isLeader <- client.IsLeader(name) }()
+	if receive(t, isLeader) {
+		t.Error("a reader leads")
+	}
+}

@@ -31,32 +31,49 @@ func init() {
 // A holdIndex has a client's locks and leases by name.
 type holdIndex struct {
 	mu    sync.Mutex
-	locks map[string]map[*lockState]*Lock
+	locks map[holdKey]map[*lockState]*Lock
+}
+
+// A holdKey keeps exclusive locks apart from the possibly many other holds of a name. A lease is never isExclusive.
+type holdKey struct {
+	name        string
+	isExclusive bool
+}
+
+func (l *Lock) holdKey() holdKey {
+	return holdKey{name: l.name, isExclusive: l.claim != nil && l.claim.isExclusive}
 }
 
 func (h *holdIndex) add(lock *Lock) {
+	key := lock.holdKey()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.locks[lock.name] == nil {
-		h.locks[lock.name] = map[*lockState]*Lock{}
+	if h.locks[key] == nil {
+		h.locks[key] = map[*lockState]*Lock{}
 	}
-	h.locks[lock.name][lock.lockState] = lock
+	h.locks[key][lock.lockState] = lock
 }
 
 func (h *holdIndex) remove(lock *Lock) {
+	key := lock.holdKey()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	delete(h.locks[lock.name], lock.lockState)
-	if len(h.locks[lock.name]) == 0 {
-		delete(h.locks, lock.name)
+	delete(h.locks[key], lock.lockState)
+	if len(h.locks[key]) == 0 {
+		delete(h.locks, key)
 	}
+}
+
+// list may include holds that have just ended.
+func (h *holdIndex) list(key holdKey) []*Lock {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.Collect(maps.Values(h.locks[key]))
 }
 
 // current returns the holds of a lock that have not ended.
 func (h *holdIndex) current(name string) []*Lock {
-	h.mu.Lock()
-	locks := slices.Collect(maps.Values(h.locks[name]))
-	h.mu.Unlock()
+	locks := append(h.list(holdKey{name: name, isExclusive: true}), h.list(holdKey{name: name})...)
 	return slices.DeleteFunc(locks, func(lock *Lock) bool { return lock.Err() != nil })
 }
 
