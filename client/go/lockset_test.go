@@ -116,6 +116,7 @@ func TestSetIsLostAtASessionDeadlineWhoseTimerIsLate(t *testing.T) {
 		t.Fatal("a timer has already fired")
 	}
 	time.Sleep(ttl)
+	expect(t, set.Err(), lockstep.ErrLost)
 	expect(t, errorOf(set.FenceOf(first.Name())), lockstep.ErrLost)
 }
 
