@@ -176,7 +176,8 @@ def test_balancers_own_response_is_retried(deployment, run, name, status):
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Balancer) as server:
         threading.Thread(target=server.serve_forever).start()
         try:
-            finish(run("sleep 5", ttl=9, PROXY=f"http://127.0.0.1:{server.server_port}"), 0, f"HTTP {status}")
+            process = run("sleep 5", ttl=9, PROXY=f"http://127.0.0.1:{server.server_port}", TLS_CA="")
+            finish(process, 0, f"HTTP {status}")
         finally:
             server.shutdown()
     assert len(refused) == 3 and deployment.admin.get(name).holders == []
@@ -348,7 +349,8 @@ def test_tls_alert_that_rejects_no_certificate_is_retried(run):
 def test_token_comes_from_the_file_or_else_the_variable(deployment, run):
     finish(run("true", TOKEN_FILE="", AUTH_TOKEN=deployment.token), 0)
     finish(run("true", AUTH_TOKEN="hunter2"), 0)
-    finish(run("true", TOKEN_FILE="", AUTH_TOKEN="hunter2", PROXY=f"http://{NOT_LOOPBACK}:1"), 2, "without TLS")
+    plaintext = {"PROXY": f"http://{NOT_LOOPBACK}:1", "TLS_CA": ""}
+    finish(run("true", TOKEN_FILE="", AUTH_TOKEN="hunter2", **plaintext), 2, "without TLS")
 
 
 def test_command_keeps_its_stderr(run):
@@ -373,7 +375,7 @@ def test_command_does_not_run_without_the_lock(run):
     for process, code, message in [
         (run(WORK, TOKEN_FILE=""), 77, ""),
         (run(WORK, "--wait", "1", PROXY="127.0.0.1:1"), 69, "unavailable"),
-        (run(WORK, PROXY=f"http://{NOT_LOOPBACK}:7410"), 2, "without TLS"),
+        (run(WORK, PROXY=f"http://{NOT_LOOPBACK}:7410", TLS_CA=""), 2, "without TLS"),
         (run(WORK, "--timeout", "1"), 2, "the options are --wait"),
         (run(WORK, "--try", "--wait", "1"), 2, "cannot be used with"),
         (run(WORK, "--try=no"), 2, "takes no value"),

@@ -1,0 +1,104 @@
+"""The inputs of client/shell/with-lock that the conformance suite's table for all clients does not cover."""
+
+import http.server
+import json
+import os
+import subprocess
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from deployment import Deployment
+from test_shell import finish, read_fence, run  # noqa: F401
+
+Run = Callable[..., subprocess.Popen[str]]
+locales = pytest.mark.parametrize("locale", [{}, {"LC_ALL": "C.UTF-8"}, {"LANG": "C.UTF-8"}], ids=["none", "all", "lang"])
+# Latin-1, a truncated character, a surrogate, an overlong encoding, and a code point above U+10FFFF.
+NOT_UTF_8 = [b"M\xfcller", b"\xef\xbf", b"\xed\xa0\x80", b"\xc0\xaf", b"\xf4\x90\x80\x80"]
+
+
+@locales
+def test_text_that_is_not_utf_8_is_refused(run: Run, name: str, locale: dict[str, str]) -> None:
+    for text in NOT_UTF_8:
+        assert finish(run("echo ran", "--owner", text, exports=locale), 2, "owner must be valid UTF-8, got $'") == ""
+        assert finish(run("echo ran", name.encode() + text, exports=locale), 2, "name must be valid UTF-8") == ""
+
+
+@locales
+def test_valid_text_is_sent_unchanged(deployment: Deployment, run: Run, name: str, locale: dict[str, str]) -> None:
+    owner = ' Müller \ufffd \U0001f512 "a\\b" & * '
+    process = run("echo $LOCKSTEP_FENCE; exec sleep 100", "--owner", owner, exports=locale)
+    read_fence(process)
+    assert deployment.admin.get(name).holders[0].client_id == owner
+    process.terminate()
+    finish(process, 143)
+
+
+@locales
+def test_errors_escape_control_characters(run: Run, name: str, locale: dict[str, str]) -> None:
+    for process, message in [
+        (run("true", f"{name}\x9b31m", exports=locale), r"\302\23331m'"),
+        (run("true", "--a\nb", exports=locale), r"unknown option $'--a\nb'"),
+        (run("true", KEEP_PROXY_ORDER="true\r", exports=locale), r"true or false, got $'true\r'"),
+    ]:
+        finish(process, 2, message)
+
+
+def test_text_of_a_server_is_escaped(run: Run) -> None:
+    class Server(http.server.BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["content-length"]))
+            self.send_response(400)
+            self.end_headers()
+            self.wfile.write(json.dumps({"reason": "INVALID", "detail": "a\n\x1b[1m\x9b&\n\\"}).encode())
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Server) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        finish(run("true", PROXY=f"127.0.0.1:{server.server_port}", TLS_CA=""), 2, r"a\n\E[1m\302\233&\n")
+
+
+@pytest.mark.parametrize(
+    "entry",
+    ["", "127.0.0.1:0", "127.0.0.1:65536", "127.0.0.1:1 127.0.0.1:2", "::1:1", "ftp://127.0.0.1:1", "https://", ":1"],
+)
+def test_invalid_proxy_is_refused_beside_a_valid_one(deployment: Deployment, run: Run, entry: str) -> None:
+    assert finish(run("echo ran", PROXY=f"{deployment.balancer},{entry}"), 2, f"got '{entry}'") == ""
+
+
+def test_every_form_of_an_address_is_accepted(deployment: Deployment, run: Run) -> None:
+    entries = f"https://{deployment.balancer}/,[::1]:1,my_proxy-1.test.:7410,https://localhost,https://[::1]:1/locks"
+    finish(run("true", PROXY=entries), 0)
+
+
+def test_client_certificate_without_a_ca_is_not_plaintext(deployment: Deployment, run: Run) -> None:
+    certs = deployment.directory / "certs"
+    settings = {"TLS_CA": "", "TOKEN_FILE": "", "TLS_CERT": certs / "shop.crt", "TLS_KEY": certs / "shop.key"}
+    finish(run("true", PROXY=deployment.proxies[1], exports={"CURL_CA_BUNDLE": deployment.ca}, **settings), 0)
+    finish(run("true", PROXY=f"http://{deployment.balancer}", **settings), 2, "use https://")
+
+
+def test_blank_token_is_not_taken_for_no_token(deployment: Deployment, run: Run) -> None:
+    certs = deployment.directory / "certs"
+    settings = {"TOKEN_FILE": "", "TLS_CERT": certs / "shop.crt", "TLS_KEY": certs / "shop.key"}
+    for blank in (" \r\n", "\ufeff"):
+        finish(run("true", AUTH_TOKEN=blank, **settings), 77, "the token is missing")
+
+
+def test_files_are_bounded_when_they_are_read_again(deployment: Deployment, run: Run, tmp_path: Path) -> None:
+    for variable, source, message in [
+        ("TOKEN_FILE", deployment.token_file, "cannot reload the token file"),
+        ("TLS_CA", deployment.ca, "larger than 4 MiB"),
+    ]:
+        link, large = tmp_path / variable, tmp_path / "large"
+        large.write_text(source.read_text() + "\n" * (4 << 20))
+        link.symlink_to(source)
+        finish(run(["ln", "-sf", large, link], ttl=30, **{variable: link}), 0, message)
+
+
+def test_ca_can_be_a_pipe(deployment: Deployment, run: Run, tmp_path: Path) -> None:
+    pipe = tmp_path / "ca"
+    os.mkfifo(pipe)
+    # The pipe serves the acquire, and the command replaces it with a file for the release.
+    threading.Thread(target=pipe.write_text, args=[deployment.ca.read_text()], daemon=True).start()
+    finish(run(["ln", "-sf", deployment.ca, pipe], TLS_CA=pipe), 0)
