@@ -673,17 +673,18 @@ def test_lock_outlasts_a_command_that_cannot_be_signalled(deployment, run, name,
     os.kill(command, signal.SIGKILL)
     finish(process, 137)
 
-    process = run(["bash", "-c", '"$@" & sleep 1', "bash", *FOREIGN], setup=setup)
+    process = run(["bash", "-c", '"$@" & sleep 1; exit 255', "bash", *FOREIGN], setup=setup)
     survivor = read_fence(process)
+    assert "stopping its remaining processes" in process.stderr.readline()
     assert "SIGKILL has not ended" in process.stderr.readline()
     time.sleep(6)
     assert deployment.admin.get(name).holders
     os.kill(survivor, signal.SIGKILL)
-    finish(process, 0)
+    finish(process, 255)
 
 
 def test_lock_is_not_released_beside_a_survivor(deployment, run, name):
-    process = run(["bash", "-c", '"$@" & sleep 1', "bash", *FOREIGN], ttl=30, setup=CONFINE)
+    process = run(["bash", "-c", '"$@" & sleep 1; exit 255', "bash", *FOREIGN], ttl=30, setup=CONFINE)
     survivor = read_fence(process)
     assert process.wait(90) == 76
     os.kill(survivor, signal.SIGKILL)

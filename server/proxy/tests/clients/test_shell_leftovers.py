@@ -1,0 +1,170 @@
+"""What client/shell/with-lock does with the processes that its command leaves behind."""
+
+import lzma
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from deployment import Deployment
+from test_shell import CONFINE, FOREIGN, find_watchdog, finish, is_alive, paused, read_fence, run  # noqa: F401
+
+Run = Callable[..., subprocess.Popen[str]]
+WAITING = "the command exited but left processes running; holding the lock for up to 60s for "
+STOPPING = "stopping its remaining processes: "
+# Only SIGKILL ends it.
+STUBBORN = """sh -c 'trap "" TERM; echo $$; exec sleep 100'"""
+# `timeout` moves to a process group of its own.
+launchers = pytest.mark.parametrize("launcher", ["", "timeout 100"], ids=["same group", "other group"])
+
+
+def expect_wait(process: subprocess.Popen[str], leftover: int) -> None:
+    line = process.stderr.readline()
+    assert WAITING in line and f"sleep (pid {leftover})" in line, line
+
+
+@pytest.mark.parametrize(
+    "work",
+    ["seq 300000 | {xz} &", "seq 300000 | tee >({xz}) > /dev/null", "timeout 100 sh -c 'seq 300000 | {xz}' &"],
+    ids=["background", "substitution", "other group"],
+)
+def test_leftovers_finish_before_the_release(run: Run, tmp_path: Path, work: str) -> None:
+    output = tmp_path / "out.xz"
+    process = run(work.format(xz=f"(cat > {tmp_path}/in; sleep 1; xz -1 < {tmp_path}/in > {output})"))
+    assert process.wait(30) == 0
+    assert lzma.decompress(output.read_bytes()).split()[-1] == b"300000"
+
+
+def test_leftovers_keep_the_lock_beyond_the_ttl(deployment: Deployment, run: Run, name: str) -> None:
+    # The last process starts during the wait, in a group of its own.
+    process = run("echo $LOCKSTEP_FENCE; (sleep 2; timeout 100 sh -c 'sleep 6; echo done' &) & exit 3")
+    fence = read_fence(process)
+    time.sleep(6.5)
+    assert deployment.admin.check(name, fence)
+    output, errors = process.communicate(timeout=30)
+    assert (process.returncode, output) == (3, "done\n")
+    assert errors.count("\n") == 1 and WAITING in errors, errors
+    assert deployment.admin.get(name).holders == []
+
+
+def test_leftovers_are_stopped_after_a_minute(deployment: Deployment, run: Run, name: str) -> None:
+    started = time.monotonic()
+    process = run(f"{STUBBORN} & timeout 100 {STUBBORN} & exit 3", ttl=30)
+    leftovers = [read_fence(process) for _ in range(2)]
+    with deployment.admin.lock(name, timeout=80):
+        assert time.monotonic() - started > 60 and not any(map(is_alive, leftovers))
+    _, stop = process.communicate(timeout=30)[1].splitlines()
+    assert process.returncode == 3 and f"the command exited 60s ago; {STOPPING}" in stop
+    assert all(f"sleep (pid {pid})" in stop for pid in leftovers), stop
+
+
+@pytest.mark.parametrize(
+    "daemon",
+    [
+        "setsid sleep 100 > /dev/null 2>&1 & echo $!",
+        'eval "$(ssh-agent -s)" > /dev/null; echo $SSH_AGENT_PID',
+        # A leftover starts this one during the wait.
+        "(sleep 0.3; setsid sleep 100 > /dev/null 2>&1 & echo $!; sleep 0.2) &",
+    ],
+    ids=["setsid", "ssh-agent", "late"],
+)
+def test_daemon_is_neither_awaited_nor_stopped(run: Run, daemon: str) -> None:
+    process = run(daemon)
+    pid = read_fence(process)
+    try:
+        finish(process, 0)
+        assert is_alive(pid)
+    finally:
+        os.kill(pid, signal.SIGTERM)
+
+
+def test_other_job_of_the_session_is_neither_awaited_nor_stopped(run: Run) -> None:
+    other = "(sleep 0.5; set -m; sleep 100 > /dev/null 2>&1 & echo $!) &"
+    process = run("sleep 2", setup=f"{other} true")
+    pid = read_fence(process)
+    try:
+        assert process.communicate(timeout=30) == ("", "") and process.returncode == 0
+        assert is_alive(pid)
+    finally:
+        os.kill(pid, signal.SIGKILL)
+
+
+@launchers
+@pytest.mark.parametrize("stop", ["SIGTERM", "SIGINT", "SIGHUP", "revoke", "forced revoke", "killed watchdog"])
+def test_stop_ends_the_wait(deployment: Deployment, run: Run, name: str, launcher: str, stop: str) -> None:
+    process = run(f"echo $$; {launcher} {STUBBORN} & exit 3")
+    command, leftover = read_fence(process), read_fence(process)
+    expect_wait(process, leftover)
+    (holder,) = deployment.admin.get(name).holders
+    if stop.startswith("SIG"):
+        process.send_signal(signal.Signals[stop])
+    elif stop == "killed watchdog":
+        os.kill(find_watchdog(process.pid, command), signal.SIGKILL)
+    else:
+        deployment.admin.revoke(name, holder.token, holder.session, force=stop == "forced revoke")
+    process.wait(15)
+    assert not is_alive(leftover)
+    if stop.startswith("SIG"):
+        finish(process, 3, STOPPING)
+    else:
+        finish(process, 76, "lost")
+
+
+@launchers
+@pytest.mark.parametrize("fault", ["frozen proxy", "stopped script", "killed script"])
+def test_leftovers_end_before_the_next_grant(
+    deployment: Deployment, run: Run, name: str, launcher: str, fault: str
+) -> None:
+    process = run(f"{launcher} {STUBBORN} &", PROXY=deployment.proxies[1])
+    leftover = read_fence(process)
+    expect_wait(process, leftover)
+    if fault == "killed script":
+        os.killpg(process.pid, signal.SIGKILL)
+    victim = deployment.processes["proxy1"] if fault == "frozen proxy" else process
+    with paused(victim), deployment.admin.lock(name, timeout=30):
+        assert not is_alive(leftover)
+    finish(process, -signal.SIGKILL if fault == "killed script" else 76)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_only_a_request_to_exit_prevents_the_wait(run: Run, number: signal.Signals) -> None:
+    process = run("trap 'exit 3' TERM HUP; (echo 1; sleep 3; echo done) & wait")
+    read_fence(process)
+    process.send_signal(number)
+    assert finish(process, 3) == ("done\n" if number == signal.SIGHUP else "")
+
+
+@pytest.mark.parametrize(("end", "code"), [("kill -KILL $$", 137), ("exit 255", 255)])
+def test_leftovers_of_a_killed_command_are_named_and_stopped(run: Run, tmp_path: Path, end: str, code: int) -> None:
+    program = tmp_path / "a\n\x1b[1m) S 1"
+    program.symlink_to("/bin/sleep")
+    process = run(["bash", "-c", f'"$0" 100 & echo $!; for _ in {{1..6}}; do sleep 100 & done; sleep 1; {end}', program])
+    leftover = read_fence(process)
+    errors = process.communicate(timeout=30)[1]
+    assert process.returncode == code and errors.count("\n") == 1, errors
+    assert errors.startswith(f"with-lock: the command ended with code {code}; {STOPPING}"), errors
+    assert rf"$'a\n\E[1m) S 1' (pid {leftover})" in errors and errors.endswith(" and 2 more\n"), errors
+
+
+def test_leftover_that_is_hidden_is_awaited(run: Run) -> None:
+    foreign = [*FOREIGN[:-1], "sleep 3; echo done"]
+    process = run(["bash", "-c", '"$@" &', "bash", *foreign], setup=f"mount -t proc -o hidepid=2 proc /proc; {CONFINE}")
+    output, errors = process.communicate(timeout=30)
+    assert (process.returncode, output, errors) == (0, "done\n", f"with-lock: {WAITING}a process hidden from /proc\n")
+
+
+@pytest.mark.parametrize(("work", "code"), [("true", 0), ("sleep 0.1 & wait; exit 3", 3), ("kill -KILL $$", 137)])
+def test_command_without_leftovers_causes_no_message(run: Run, work: str, code: int) -> None:
+    process = run(work)
+    assert process.communicate(timeout=30) == ("", "") and process.returncode == code
+
+
+def test_variables_of_an_enclosing_lock_are_removed(run: Run, name: str) -> None:
+    stems = ["TOKEN", "SESSION", "SLOT", "LOCK", "FENCE"]
+    outer = {stem + number: "outer" for stem in stems for number in ("", "_1", "_12")}
+    variables = dict(line.split("=", 1) for line in finish(run(["env"], **outer), 0).splitlines())
+    assert "outer" not in variables.values()
+    assert variables["LOCKSTEP_LOCK"] == name and "LOCKSTEP_TOKEN_FILE" in variables
