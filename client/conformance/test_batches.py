@@ -203,6 +203,15 @@ def test_finished_acquire_keeps_no_later_one_out_of_batches(path, worker, name):
         expect_all(worker, "released")
 
 
+@batching
+def test_shared_acquires_of_one_lock_are_batched_although_they_may_wait(cluster, path, worker, name):
+    ids = [f"c{i}" for i in range(200)]
+    burst(worker, (f"acquire {id} {name} shared forever" for id in ids))
+    expect_all(worker, "acquired", ids)
+    assert len(path.calls("acquire-batch")) > len(ids) / 2
+    assert len(cluster.holders(name)) == len(ids)
+
+
 def take_turns(worker, ids, timeout=TIMEOUT):
     """Releases each pending acquire once it is granted. `timeout` limits the time between two grants."""
     pending = set(ids)

@@ -303,7 +303,7 @@ async def main():
         worker = Worker(client, metrics)
         async with asyncio.TaskGroup() as group:
             emit("ready")
-            while words := (await commands.readline()).decode().split():
+            while words := (await commands.readline()).decode(errors="surrogateescape").split():
                 worker.tasks.setdefault(words[1], group.create_task(worker.report(*words)))
             for pool in worker.pools.values():
                 pool.unblocked.set()
