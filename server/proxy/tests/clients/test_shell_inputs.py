@@ -91,7 +91,8 @@ def test_files_are_bounded_when_they_are_read_again(deployment: Deployment, run:
         ("TLS_CA", deployment.ca, "larger than 4 MiB"),
     ]:
         link, large = tmp_path / variable, tmp_path / "large"
-        large.write_text(source.read_text() + "\n" * (4 << 20))
+        large.write_text(source.read_text())
+        os.truncate(large, 5 << 20)
         link.symlink_to(source)
         finish(run(["ln", "-sf", large, link], ttl=30, **{variable: link}), 0, message)
 
