@@ -19,6 +19,16 @@ public final class AdapterSupport {
     }
 
     /**
+     * Quotes a user's text for a message.
+     *
+     * @param text for example, a job's name
+     * @return the text in double quotes, with its control characters escaped
+     */
+    public static String quote(String text) {
+        return Arguments.quote(text);
+    }
+
+    /**
      * Runs a task on a daemon thread that inherits no thread-local values. A shortage of threads only delays it.
      *
      * @param delay the time from now

@@ -27,7 +27,7 @@ public final class HoldSet implements AutoCloseable {
      */
     public long fenceOf(String name) {
         Hold named = holds.stream().filter(hold -> hold.name().equals(name)).findAny()
-            .orElseThrow(() -> new IllegalArgumentException(name + " is not one of this set's locks"));
+            .orElseThrow(() -> new IllegalArgumentException(Arguments.quote(name) + " is not one of this set's locks"));
         holds.forEach(Hold::fence);
         return named.fence();
     }

@@ -106,7 +106,7 @@ public final class LockstepClient implements AutoCloseable {
      * @throws IllegalArgumentException if the text has an unpaired surrogate
      */
     public static String escapeSegment(String text) {
-        Arguments.require(UTF_8.newEncoder().canEncode(text), "a segment must not have an unpaired surrogate");
+        Arguments.unicode("a segment", text);
         var escaped = new StringBuilder();
         for (byte next : text.getBytes(UTF_8)) {
             if (next > 0 && (Character.isLetterOrDigit(next) || "-._~".indexOf(next) >= 0)) {
@@ -127,7 +127,7 @@ public final class LockstepClient implements AutoCloseable {
      * @throws IllegalArgumentException if the count is invalid, or the key has an unpaired surrogate
      */
     public static int partitionOf(String key, int count) {
-        Arguments.require(UTF_8.newEncoder().canEncode(key), "a key must not have an unpaired surrogate");
+        Arguments.unicode("a key", key);
         var crc = new CRC32();
         crc.update(key.getBytes(UTF_8));
         return (int) (crc.getValue() % Arguments.partitionCount(count));
@@ -144,7 +144,7 @@ public final class LockstepClient implements AutoCloseable {
     }
 
     /**
-     * Describes a reader lock, which admits other readers but no exclusive holder.
+     * Describes a reader lock, which admits up to 1,024 readers but no exclusive holder.
      *
      * @param name the lock
      * @return a request, which acquires nothing yet
@@ -464,7 +464,7 @@ public final class LockstepClient implements AutoCloseable {
             proxies(addresses.isBlank() ? new String[] {Proxy.DEFAULT_ADDRESS} : addresses.split(",", -1));
             String keepsOrder = environment.getOrDefault("LOCKSTEP_KEEP_PROXY_ORDER", "");
             Arguments.require(keepsOrder.matches("|true|false"),
-                "LOCKSTEP_KEEP_PROXY_ORDER must be true or false, got " + keepsOrder);
+                "LOCKSTEP_KEEP_PROXY_ORDER must be true or false, got " + Arguments.quote(keepsOrder));
             keepsProxyOrder = keepsOrder.equals("true");
             ca = path(environment, "LOCKSTEP_TLS_CA");
             cert = path(environment, "LOCKSTEP_TLS_CERT");
@@ -538,7 +538,7 @@ public final class LockstepClient implements AutoCloseable {
         /**
          * Authenticates with a bearer token. Tokens need TLS, except on loopback.
          *
-         * @param secret the token
+         * @param secret the token. Surrounding whitespace and a leading byte order mark are ignored
          * @return this builder
          */
         public Builder token(String secret) {
@@ -618,6 +618,7 @@ public final class LockstepClient implements AutoCloseable {
         public LockstepClient build() {
             Log.prepare();
             Supplier<SSLSocketFactory> tls = tls();
+            proxies.forEach(Proxy::refuseCredentials);
             List<String> ordered = new ArrayList<>(proxies);
             if (!keepsProxyOrder) {
                 Collections.shuffle(ordered);

@@ -29,14 +29,14 @@ final class PrivateKeys {
     /** Throws {@link IllegalArgumentException} unless the file has the private half of {@code publicKey}. */
     static PrivateKey parse(Pem file, PublicKey publicKey) throws GeneralSecurityException {
         Matcher pem = KEY.matcher(file.text());
-        Arguments.require(pem.find(), file.path() + " has no unencrypted PEM private key");
+        Arguments.require(pem.find(), file.quotedPath() + " has no unencrypted PEM private key");
         byte[] der = Base64.getMimeDecoder().decode(pem.group(2));
         if (pem.group(1) != null) {
             // The JDK reads only PKCS #8, which wraps the other formats (RFC 5208, section 5).
             der = encode(SEQUENCE, VERSION_ZERO, algorithmOf(publicKey), encode(OCTET_STRING, der));
         }
         PrivateKey key = KeyFactory.getInstance(publicKey.getAlgorithm()).generatePrivate(new PKCS8EncodedKeySpec(der));
-        Arguments.require(isPair(key, publicKey), file.path() + " does not match the client certificate");
+        Arguments.require(isPair(key, publicKey), file.quotedPath() + " does not match the client certificate");
         return key;
     }
 

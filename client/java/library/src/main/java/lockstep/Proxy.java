@@ -8,6 +8,7 @@ import java.net.URI;
 import java.time.Duration;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
+import java.util.regex.Pattern;
 import javax.net.ssl.SSLSocketFactory;
 
 /** A configured proxy: its URL, its connections, and whether it still responds. */
@@ -17,6 +18,10 @@ final class Proxy {
         "check that LOCKSTEP_PROXY names a proxy (usually port 7410), and not a node's client port (usually 7400)";
     static final Duration PROBE_TIMEOUT = Duration.ofSeconds(2);
     private static final Duration PROBE_DELAY = Duration.ofMillis(1_500);
+    private static final String EXPECTED =
+        "a proxy's address (LOCKSTEP_PROXY) must be host:port, http://host:port or https://host:port";
+    /** A port, a scheme or a quote. Text without any may be a secret in the wrong variable. */
+    private static final Pattern SIGN_OF_ADDRESS = Pattern.compile(":\\d|://|[\"']");
 
     final URI url;
     final Pool pool;
@@ -31,12 +36,12 @@ final class Proxy {
     private volatile Deadline lastReply;
     private volatile boolean isUnready;
 
-    /** Parses {@code host:port} or a URL. Errors omit an invalid address, which may contain a secret. */
+    /** Parses {@code host:port} or a URL. The address must have passed {@link #refuseCredentials}. */
     Proxy(String address, Supplier<SSLSocketFactory> tls, boolean keepsOrder) {
         boolean isTls = tls != null;
-        String expected = "a proxy's address (LOCKSTEP_PROXY) must be host:port, http://host:port or https://host:port";
-        Arguments.require(address.matches("[^@?#]*"),
-            expected + ", without a user, password or query; to authenticate, set LOCKSTEP_TOKEN_FILE");
+        String expected = EXPECTED + (SIGN_OF_ADDRESS.matcher(address).find() ? ", got " + Arguments.quote(address) : "");
+        // URI rejects a double quote, but allows these in a path.
+        Arguments.require(address.matches("[^'\\p{Cs}]*"), expected);
         boolean isUrl = address.contains("://");
         try {
             url = URI.create((isUrl ? "" : isTls ? "https://" : "http://") + address.replaceAll("/*$", "") + "/");
@@ -47,7 +52,8 @@ final class Proxy {
         URI parsed = URI.create(url.toString().replace('_', 'x'));
         int port = parsed.getPort();
         boolean hasPort = 0 < port && port <= 65_535 || isUrl && port == -1;
-        Arguments.require(parsed.getHost() != null && hasPort && url.getScheme().matches("https?"), expected);
+        boolean isHttp = url.isAbsolute() && url.getScheme().matches("https?");
+        Arguments.require(parsed.getHost() != null && hasPort && isHttp, expected);
         Arguments.require(!isTls || isEncrypted(), "TLS is configured, so " + address + " must use https");
         Supplier<SSLSocketFactory> sockets = tls;
         if (isEncrypted() && !isTls) {
@@ -59,6 +65,12 @@ final class Proxy {
         host = url.getRawAuthority().substring(0, parsed.getHost().length()).replaceAll("[\\[\\]]", "");
         pool = new Pool(host, port == -1 ? defaultPort : port, sockets, new AddressOrder(keepsOrder));
         recovery = new Recovery(this);
+    }
+
+    /** Call this for all addresses before parsing any, because a comma in a password splits it over two. */
+    static void refuseCredentials(String address) {
+        Arguments.require(address.matches("[^@?#]*"),
+            EXPECTED + ", without a user, password or query; to authenticate, set LOCKSTEP_TOKEN_FILE");
     }
 
     boolean isEncrypted() {

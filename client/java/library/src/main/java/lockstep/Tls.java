@@ -3,7 +3,6 @@ package lockstep;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.net.Socket;
-import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.KeyStore;
 import java.security.Principal;
@@ -119,11 +118,11 @@ final class Tls {
     /** Finds the blocks itself, because the JDK silently skips one that does not start its line. */
     private static X509Certificate[] certificates(Pem pem) {
         String[] blocks = pem.text().split(CERTIFICATE_START, -1);
-        Arguments.require(blocks.length > 1, pem.path() + " has no PEM certificate");
-        return Arrays.stream(blocks).skip(1).map(block -> certificate(block, pem.path())).toArray(X509Certificate[]::new);
+        Arguments.require(blocks.length > 1, pem.quotedPath() + " has no PEM certificate");
+        return Arrays.stream(blocks).skip(1).map(block -> certificate(block, pem.quotedPath())).toArray(X509Certificate[]::new);
     }
 
-    private static X509Certificate certificate(String block, Path file) {
+    private static X509Certificate certificate(String block, String file) {
         try {
             int end = block.indexOf("-----END CERTIFICATE-----");
             Arguments.require(end >= 0, "it is truncated");

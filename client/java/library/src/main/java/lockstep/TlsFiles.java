@@ -19,7 +19,11 @@ final class TlsFiles implements Supplier<SSLSocketFactory> {
     private static final String KEY = "the client key (LOCKSTEP_TLS_KEY)";
 
     /** A file and its text. */
-    record Pem(Path path, String text) {}
+    record Pem(Path path, String text) {
+        String quotedPath() {
+            return Arguments.quote(path);
+        }
+    }
 
     private record Contents(Pem ca, Pem cert, Pem key) {}
 

@@ -12,20 +12,25 @@ import java.util.regex.Pattern;
 final class TokenFile implements Supplier<String> {
     /** The form of the tokens from {@code lockstep token create}. */
     private static final Pattern WELL_FORMED = Pattern.compile("lst_[0-9a-f]{64}");
+    /** In the POSIX locale, the JVM decodes each of the mark's three bytes in a variable as U+FFFD. */
+    private static final Pattern BYTE_ORDER_MARK = Pattern.compile("^(\ufeff|\ufffd{3})");
 
     private final Path path;
+    private final String source;
     private final AtomicBoolean isBroken = new AtomicBoolean();
     private volatile String token;
 
     TokenFile(Path path) {
         this.path = path.toAbsolutePath();
+        this.source = "the token in " + Arguments.quote(this.path);
         this.token = read();
     }
 
-    /** The error omits the token, unlike the one for an invalid HTTP header. */
-    static String validate(String token, String source) {
-        Arguments.require(token.strip().matches("[!-~]+"), source + " must be one word of printable ASCII");
-        return token.strip();
+    /** Returns the trimmed token. The error omits the token, unlike the one for an invalid HTTP header. */
+    static String validate(String text, String source) {
+        String token = BYTE_ORDER_MARK.matcher(text).replaceFirst("").strip();
+        Arguments.require(token.matches("[!-~]+"), source + " must be one word of printable ASCII");
+        return token;
     }
 
     @Override
@@ -43,7 +48,7 @@ final class TokenFile implements Supplier<String> {
     private void reload() {
         String next = read();
         if (!next.equals(token) && isWellFormed(token)) {
-            Arguments.require(isWellFormed(next), "the token in " + path + " must be lst_ and 64 hex digits");
+            Arguments.require(isWellFormed(next), source + " must be lst_ and 64 hex digits");
         }
         token = next;
     }
@@ -54,6 +59,6 @@ final class TokenFile implements Supplier<String> {
 
     private String read() {
         String text = new String(Arguments.file("the token file (LOCKSTEP_TOKEN_FILE)", path), UTF_8);
-        return validate(text, "the token in " + path);
+        return validate(text, source);
     }
 }

@@ -17,6 +17,7 @@ import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
+import lockstep.AdapterSupport;
 import lockstep.LockstepClient;
 
 /** An empty, single-node {@code lockstep dev} cluster on free ports. Its data is in {@code java.io.tmpdir}. */
@@ -38,7 +39,8 @@ public final class TestServer implements AutoCloseable {
                 "--data=" + directory.resolve("data")).redirectError(directory.resolve("log").toFile()).start();
         } catch (IOException error) {
             deleteData();
-            throw new IOException("cannot run " + binary + "; add it to PATH, or set LOCKSTEP_BINARY", error);
+            throw new IOException(
+                "cannot run " + AdapterSupport.quote(binary) + "; add it to PATH, or set LOCKSTEP_BINARY", error);
         }
         Runtime.getRuntime().addShutdownHook(shutdownHook);
     }
@@ -141,6 +143,10 @@ public final class TestServer implements AutoCloseable {
     }
 
     private void revokeAll(String name, String... options) throws IOException, InterruptedException {
+        // A command's arguments would have a question mark instead, which names another lock.
+        if (!UTF_8.newEncoder().canEncode(name)) {
+            throw new IllegalArgumentException("a lock name must not have an unpaired surrogate, got " + AdapterSupport.quote(name));
+        }
         for (JsonElement element : holders(name)) {
             JsonObject holder = element.getAsJsonObject();
             var arguments = new ArrayList<>(List.of("revoke", name, holder.get("token").getAsString()));

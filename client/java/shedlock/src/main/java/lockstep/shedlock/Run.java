@@ -44,7 +44,7 @@ final class Run {
     static Run ofCurrentThread(String name) {
         Run run = RUNS.get().get(name);
         if (run == null) {
-            throw new IllegalStateException("this thread has not locked the job \"" + name + "\" with Lockstep; "
+            throw new IllegalStateException("this thread has not locked " + describe(name) + " with Lockstep; "
                 + "get the hold in the job's own method, with the name in its @SchedulerLock");
         }
         return run;
@@ -67,8 +67,9 @@ final class Run {
             Thread.currentThread().interrupt();
             cause = "the thread was interrupted";
         }
-        String message = "cannot %s the job \"%s\" with lockAtMostFor %s and lockAtLeastFor %s: %s".formatted(
-            action, configuration.getName(), configuration.getLockAtMostFor(), configuration.getLockAtLeastFor(), cause);
+        String message = "cannot %s %s with lockAtMostFor %s and lockAtLeastFor %s: %s".formatted(
+            action, describe(configuration.getName()), configuration.getLockAtMostFor(), configuration.getLockAtLeastFor(),
+            cause);
         return new LockException(message, error);
     }
 
@@ -105,7 +106,7 @@ final class Run {
                 lease.renew(ttl);
                 return;
             } catch (UnavailableException outage) {
-                AdapterSupport.log(Level.WARNING, "cannot extend the job \"" + name + "\" yet; retrying for up to "
+                AdapterSupport.log(Level.WARNING, "cannot extend " + describe(name) + " yet; retrying for up to "
                     + lease.remaining().toSeconds() + " s: " + outage.getMessage());
             }
         }
@@ -133,12 +134,16 @@ final class Run {
             reportLoss(lost);
         } catch (IllegalStateException closed) {
             AdapterSupport.log(Level.WARNING,
-                "the job \"" + name + "\" stays locked for its lockAtMostFor: " + closed.getMessage());
+                describe(name) + " stays locked for its lockAtMostFor: " + closed.getMessage());
         }
     }
 
+    private static String describe(String name) {
+        return "the job " + AdapterSupport.quote(name);
+    }
+
     private void reportLoss(LockLostException lost) {
-        AdapterSupport.log(Level.ERROR, "the job \"" + name + "\" lost its lock, so another run may have overlapped it; "
+        AdapterSupport.log(Level.ERROR, describe(name) + " lost its lock, so another run may have overlapped it; "
             + "check that its lockAtMostFor is long enough: " + lost.getMessage());
     }
 
@@ -170,7 +175,7 @@ final class Run {
 
         private void checkValid() {
             if (!isValid) {
-                throw new IllegalStateException("this lock of the job \"" + name + "\" was already unlocked or extended");
+                throw new IllegalStateException("this lock of " + describe(name) + " was already unlocked or extended");
             }
         }
     }

@@ -92,6 +92,17 @@ class ProviderTest {
     }
 
     @Test
+    void jobNamesAreQuotedInMessages() {
+        String name = "a\n\u001b[0m";
+        String quoted = "\"a\\n\\u001b[0m\"";
+        assertThatThrownBy(() -> LockstepLockProvider.hold(name)).hasMessageContaining(quoted);
+        assertThatThrownBy(() -> provider.lock(job(name, Duration.ofDays(2), ZERO))).hasMessageContaining(quoted);
+        SimpleLock lock = lock(provider, name);
+        lock.unlock();
+        assertThatThrownBy(lock::unlock).hasMessageContaining(quoted);
+    }
+
+    @Test
     void blockedLogDelaysNoUnlock() throws Exception {
         SimpleLock lock = lock(provider, "unlogged");
         cluster.administer("revoke --force /ls/shop/jobs/unlogged " + LockstepLockProvider.hold("unlogged").token());
