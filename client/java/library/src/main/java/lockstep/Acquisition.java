@@ -55,11 +55,11 @@ final class Acquisition {
     }
 
     Optional<Hold> hold() throws InterruptedException {
-        return runMonitored(() -> attemptHold(client.claim(request.name()), Outage.unlimited()));
+        return runMonitored(() -> attemptHold(client.claim(request), Outage.unlimited()));
     }
 
     Optional<Hold> holdIn(Session session, Outage outage) throws InterruptedException {
-        return run(() -> attemptHold(session.claimAsOwner(request.name()), outage));
+        return run(() -> attemptHold(session.claimAsOwner(request), outage));
     }
 
     Optional<Lease> lease(Duration ttl) throws InterruptedException {

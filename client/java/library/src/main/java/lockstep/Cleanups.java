@@ -37,6 +37,9 @@ final class Cleanups {
 
     /** Waits for the cleanups that have started. */
     void await(Deadline limit) {
+        if (limit.hasPassed()) {
+            return;
+        }
         Background.await(CompletableFuture.allOf(unfinished.toArray(CompletableFuture<?>[]::new)), limit);
     }
 

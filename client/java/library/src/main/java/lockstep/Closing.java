@@ -3,7 +3,9 @@ package lockstep;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicReference;
@@ -44,7 +46,8 @@ final class Closing {
     void run() {
         Deadline limit = Deadline.after(Cleanups.TIMEOUT);
         Thread caller = Thread.currentThread();
-        boolean isPending = sweep(hold -> hold.acquirer == caller ? !hold.isBlock : waitsForJvmEnd(hold));
+        Predicate<HoldState> waitsForJvmEnd = jvmEndCheck();
+        boolean isPending = sweep(hold -> hold.acquirer == caller ? !hold.isBlock : waitsForJvmEnd.test(hold));
         if (otherWorkLimit.compareAndSet(null, limit)) {
             if (!isPending) {
                 finish();
@@ -106,7 +109,7 @@ final class Closing {
 
     private void awaitAllWork() {
         // Reading a stack pauses the JVM, so it is repeated only during a shutdown.
-        while (sweep(Stopping.isJvmShuttingDown() ? Closing::waitsForJvmEnd : hold -> false)) {
+        while (sweep(Stopping.isJvmShuttingDown() ? jvmEndCheck() : hold -> false)) {
             workEnded.signalAll();
             awaitWorkEnd(Deadline.after(POLL_INTERVAL));
         }
@@ -125,8 +128,10 @@ final class Closing {
         finished.complete(null);
     }
 
-    private static boolean waitsForJvmEnd(HoldState hold) {
-        return Stopping.waitsForJvmEnd(hold.acquirer);
+    /** Returns a check for one sweep, which reads each thread's stack only once. */
+    private static Predicate<HoldState> jvmEndCheck() {
+        Map<Thread, Boolean> answers = new HashMap<>();
+        return hold -> answers.computeIfAbsent(hold.acquirer, Stopping::waitsForJvmEnd);
     }
 
     private static void warn() {

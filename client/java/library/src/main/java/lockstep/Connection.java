@@ -63,17 +63,14 @@ final class Connection {
      */
     boolean isUsable() throws IOException {
         if (!wasUsed) {
-            // This reads through TLS, because session tickets may be waiting.
-            if (awaitInput(Duration.ZERO)) {
+            // Session tickets may be waiting, so this must read through TLS, although that blocks for 1 ms.
+            if (socket instanceof SSLSocket ? awaitInput(Duration.ZERO) : !isQuiet()) {
                 throw new EOFException("the connection was closed before its first request");
             }
             return true;
         }
         try {
-            channel.configureBlocking(false);
-            boolean isQuiet = position == end && channel.read(ByteBuffer.allocate(1)) == 0;
-            channel.configureBlocking(true);
-            return isQuiet;
+            return isQuiet();
         } catch (IOException reset) {
             return false;
         }
@@ -122,6 +119,14 @@ final class Connection {
         if (channel != null) {
             ConnectRace.close(channel);
         }
+    }
+
+    /** Checks without blocking that neither a byte nor the end of the input has arrived. */
+    private boolean isQuiet() throws IOException {
+        channel.configureBlocking(false);
+        boolean isQuiet = position == end && channel.read(ByteBuffer.allocate(1)) == 0;
+        channel.configureBlocking(true);
+        return isQuiet;
     }
 
     private void fill() throws IOException {

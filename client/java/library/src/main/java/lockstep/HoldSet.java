@@ -1,19 +1,21 @@
 package lockstep;
 
 import java.util.List;
-import java.util.concurrent.CompletableFuture;
+import java.util.Map;
 import java.util.concurrent.CompletionStage;
+import java.util.stream.Collectors;
 
 /** Several granted locks. Once one is lost, the set gives no fence, and the others stay held until it is closed. */
 public final class HoldSet implements AutoCloseable {
     private final List<Hold> holds;
-    private final CompletableFuture<LockLostException> lost = new CompletableFuture<>();
+    private final Map<String, Hold> byName;
+    private final HoldGroup group;
 
-    HoldSet(List<Hold> holds) {
+    HoldSet(List<Hold> holds, HoldGroup group) {
         this.holds = List.copyOf(holds);
-        List<HoldState> states = holds.stream().map(hold -> hold.state).toList();
-        states.forEach(state -> state.joinSet(states));
-        holds.forEach(hold -> hold.lost().thenAccept(lost::complete));
+        this.byName = holds.stream().collect(Collectors.toMap(Hold::name, hold -> hold));
+        this.group = group;
+        group.complete();
     }
 
     /**
@@ -26,9 +28,11 @@ public final class HoldSet implements AutoCloseable {
      * @throws IllegalArgumentException if the set has no such lock
      */
     public long fenceOf(String name) {
-        Hold named = holds.stream().filter(hold -> hold.name().equals(name)).findAny()
-            .orElseThrow(() -> new IllegalArgumentException(Arguments.quote(name) + " is not one of this set's locks"));
-        holds.forEach(Hold::fence);
+        Hold named = byName.get(name);
+        if (named == null) {
+            throw new IllegalArgumentException(Arguments.quote(name) + " is not one of this set's locks");
+        }
+        group.checkFences();
         return named.fence();
     }
 
@@ -47,7 +51,7 @@ public final class HoldSet implements AutoCloseable {
      * @return a stage like that of {@link Hold#lost()}
      */
     public CompletionStage<LockLostException> lost() {
-        return lost.minimalCompletionStage();
+        return group.lost();
     }
 
     /**

@@ -2,7 +2,6 @@ package lockstep;
 
 import java.lang.System.Logger.Level;
 import java.time.Duration;
-import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Future;
@@ -36,7 +35,8 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     private final AtomicReference<String> unreportedLoss = new AtomicReference<>();
     private volatile boolean wasFenceWithheld;
     private volatile boolean isDismissed;
-    private volatile List<HoldState> set = List.of();
+    /** Null unless the hold is part of a set. Written under the mutex. */
+    private volatile HoldGroup group;
 
     // Guarded by this mutex, under which no application code runs.
     private final Mutex mutex = new Mutex();
@@ -49,6 +49,8 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     private boolean isClosed;
     private Thread worker;
     private boolean hasInterrupted;
+    /** Whether {@link #lost} may have actions. */
+    private boolean isLossObserved;
 
     HoldState(LockstepClient client, String name, Reply grant, Validity validity, Validity maxHold, Duration lockDelay) {
         this.client = client;
@@ -70,6 +72,11 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
 
     /** Asks the cluster how long a hold that is in doubt still lasts. */
     abstract void confirm() throws InterruptedException;
+
+    /** Whether its thread still works under another hold of its session, so that its end cannot advance a close. */
+    boolean hasWorkBeside() {
+        return false;
+    }
 
     final String name() {
         return name;
@@ -123,6 +130,12 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     }
 
     final CompletionStage<LockLostException> lost() {
+        mutex.run(() -> {
+            if (isDismissed && !isLossObserved) {
+                lost.complete(endedError());
+            }
+            isLossObserved = true;
+        });
         return lost.minimalCompletionStage();
     }
 
@@ -149,7 +162,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
             return;
         }
         boolean wasHeld = releaseClosed(handOver);
-        if (isDismissed) {
+        if (isDismissed && !hasWorkBeside()) {
             client.onWorkEnd(handOver);
         }
         if (!wasHeld || isDismissed) {
@@ -210,19 +223,38 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         return !wasBlocking.getAndSet(true);
     }
 
-    final void joinSet(List<HoldState> holds) {
-        set = holds;
+    /** Reports to a set from now on, starting with what has happened since the grant. */
+    final void join(HoldGroup joined) {
+        mutex.run(() -> {
+            group = joined;
+            group.lowerBound(validity.min(maxHold));
+            if (lossCause != null) {
+                group.onLoss(this, hasFailed);
+            }
+            if (lossCause != null || isDismissed) {
+                group.onEnd(this);
+                group.notifyOfLoss(this);
+            }
+        });
+    }
+
+    /** Returns the end on both clocks. It is unlimited if the hold has ended. */
+    final Validity liveUntil() {
+        return mutex.get(() -> isLive() ? validity.min(maxHold) : Validity.unlimited());
     }
 
     /** Whether the hold must keep its lock-delay because its set is lost. The caller must not have a hold's mutex. */
     final boolean owesSetDelay() {
-        return !lockDelay.isZero() && set.stream().anyMatch(HoldState::hasFailed);
+        return !lockDelay.isZero() && group != null && group.hasFailed();
     }
 
     /** Moves the deadline, unless it has passed. */
     final void extend(Validity renewal) {
         mutex.run(() -> {
             if (isLive()) {
+                if (group != null && renewal.wallDeadlineMs() < validity.wallDeadlineMs()) {
+                    group.lowerBound(validity.extendedBy(renewal));
+                }
                 validity = validity.extendedBy(renewal);
             }
         });
@@ -236,6 +268,9 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         mutex.run(() -> {
             if (isLive()) {
                 maxHold = confirmed;
+                if (group != null) {
+                    group.lowerBound(confirmed);
+                }
                 timer.cancel(false);
                 onTimer();
             }
@@ -251,7 +286,8 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
             recordLoss(cause);
             timer.cancel(false);
             if (!isDismissed) {
-                notifyOfLoss();
+                stopWork();
+                notifyThrough(lost);
             }
         });
     }
@@ -260,8 +296,13 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     final void dismiss() {
         mutex.run(() -> {
             if (isUsable()) {
+                reportEndToGroup();
                 isDismissed = true;
-                notifyOfLoss();
+                stopWork();
+                // Most holds have no actions, and a thread and an exception for each would dominate a close.
+                if (isLossObserved) {
+                    notifyThrough(lost);
+                }
             }
         });
         reportEnd();
@@ -295,6 +336,14 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         });
     }
 
+    /** Completes a notification of this hold's loss on another thread, after the listener's events. */
+    final void notifyThrough(CompletableFuture<LockLostException> notification) {
+        Background.executeUrgently(() -> {
+            reportEnd();
+            notification.complete(endedError());
+        });
+    }
+
     /** Releases a closed hold, unless that would skip its lock-delay. Returns false if it was lost. */
     private boolean releaseClosed(Deadline handOver) {
         if (isLost()) {
@@ -316,16 +365,17 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         return false;
     }
 
-    private void notifyOfLoss() {
+    private void stopWork() {
         interruptWorker();
-        Background.executeUrgently(() -> {
-            reportEnd();
-            lost.complete(endedError());
-        });
+        if (group != null) {
+            group.notifyOfLoss(this);
+        }
     }
 
-    private boolean hasFailed() {
-        return mutex.get(() -> isLost() && hasFailed);
+    private void reportEndToGroup() {
+        if (group != null) {
+            group.onEnd(this);
+        }
     }
 
     private Deadline deadline() {
@@ -339,6 +389,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
             return false;
         }
         isClosed = true;
+        reportEndToGroup();
         timer.cancel(false);
         if (hasInterrupted && worker == Thread.currentThread()) {
             Thread.interrupted();
@@ -349,6 +400,9 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     private void recordLoss(String cause) {
         lossCause = cause;
         hasFailed = !cause.equals(CLIENT_CLOSED) || deadline().hasPassed();
+        if (group != null) {
+            group.onLoss(this, hasFailed);
+        }
         // After the client's close, a loss is expected, and a lease may have continued in another process.
         if (!client.isClosed()) {
             unreportedLoss.set(cause);

@@ -171,6 +171,10 @@ public final class LockRequest {
         return start(Deadline.FOREVER).holdIn(session, outage).orElseThrow();
     }
 
+    boolean isShared() {
+        return mode.equals("MODE_SHARED");
+    }
+
     String name() {
         return name;
     }

@@ -100,6 +100,7 @@ public final class LockSetRequest {
     private Optional<HoldSet> acquireAll(Duration timeout, boolean throwsIfBusy) throws InterruptedException {
         var wait = Acquisition.Wait.of(client, timeout);
         List<Hold> taken = new ArrayList<>();
+        var group = new HoldGroup();
         try {
             while (taken.size() < requests.size()) {
                 var acquisition = new Acquisition(client, requests.get(taken.size()), wait);
@@ -108,13 +109,15 @@ public final class LockSetRequest {
                     return Optional.empty();
                 }
                 taken.add(hold.orElseThrow(acquisition::busy));
+                group.add(hold.get().state);
                 // Taking only the lost lock again would break the order.
-                if (taken.stream().anyMatch(earlier -> earlier.state.isLost())) {
+                if (group.hasLoss()) {
                     HoldSet.release(taken, wait.nextLimit());
                     taken.clear();
+                    group = new HoldGroup();
                 }
             }
-            return Optional.of(new HoldSet(taken));
+            return Optional.of(new HoldSet(taken, group));
         } catch (InterruptedException | UnavailableException error) {
             // The caller must not wait for a cluster that may be down.
             HoldSet.release(taken, Deadline.now());

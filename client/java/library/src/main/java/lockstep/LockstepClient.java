@@ -367,19 +367,19 @@ public final class LockstepClient implements AutoCloseable {
     }
 
     /** Starts an acquire in the oldest session that has room, so that the others become idle after a peak. */
-    Session.Claim claim(String name) {
-        String namespace = namespaceOf(name);
+    Session.Claim claim(LockRequest request) {
+        String namespace = namespaceOf(request.name());
         return mutex.get(() -> {
             checkOpen();
             List<Session> candidates = sessions.computeIfAbsent(namespace, absent -> new ArrayList<>());
             for (Session session : candidates) {
-                Session.Claim claim = session.claim(name);
+                Session.Claim claim = session.claim(request);
                 if (claim != null) {
                     return claim;
                 }
             }
             var session = new Session(this, namespace, false);
-            Session.Claim claim = session.claim(name);
+            Session.Claim claim = session.claim(request);
             Background.POOL.execute(session);
             candidates.add(session);
             return claim;

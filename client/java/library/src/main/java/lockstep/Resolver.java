@@ -5,11 +5,13 @@ import java.net.UnknownHostException;
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.regex.Pattern;
 
 /** Resolves one proxy's name. While DNS fails or is silent, it returns the last addresses. */
 final class Resolver {
     /** How long after its start a lookup may delay a dial. A later answer serves the next dial. */
     private static final Duration LOOKUP_WAIT = Duration.ofMillis(100);
+    private static final Pattern IP_ADDRESS = Pattern.compile("[0-9.]+|.*:.*");
 
     private record Lookup(CompletableFuture<Void> ended, Deadline waitLimit) {}
 
@@ -27,11 +29,15 @@ final class Resolver {
         this.host = host;
     }
 
+    static boolean isIpAddress(String host) {
+        return IP_ADDRESS.matcher(host).matches();
+    }
+
     /** Blocks for long, or fails, only if the name has never been resolved. */
     List<InetAddress> resolve() throws UnknownHostException {
         if (last == null) {
             lookUp();
-        } else {
+        } else if (!isIpAddress(host)) {
             Lookup current = startLookup();
             Background.await(current.ended(), current.waitLimit());
         }

@@ -33,9 +33,9 @@ final class Session implements Runnable {
      * An acquire.
      *
      * @param changes the session's change counter from before it was sent
-     * @param isContended whether the session already had a pending acquire of the same name
+     * @param isContended whether the session already had a pending acquire of the same name, unless all are shared
      */
-    record Claim(Session session, long id, String name, long changes, boolean isContended) {}
+    record Claim(Session session, long id, LockRequest request, long changes, boolean isContended) {}
 
     final LockstepClient client;
     final Batcher acquires;
@@ -55,6 +55,8 @@ final class Session implements Runnable {
     private final Condition changed = mutex.newCondition();
     private final Set<Long> pendingIds = new HashSet<>();
     private final Map<String, Integer> pendingCountsByName = new HashMap<>();
+    /** Counts only the pending acquires that are not shared. */
+    private final Map<String, Integer> unsharedCountsByName = new HashMap<>();
     private final Set<SessionHold> holds = new HashSet<>();
     private String handle;
     private Validity validity;
@@ -93,32 +95,44 @@ final class Session implements Runnable {
     }
 
     /** Starts an acquire, or returns null if the session is private, full or over. Pass it to {@link #forget}. */
-    Claim claim(String name) {
-        return mutex.get(() -> isPrivate || isOver() || claims.get() >= CLAIMS_MAX ? null : nextClaim(name));
+    Claim claim(LockRequest request) {
+        return mutex.get(() -> isPrivate || claims.get() >= CLAIMS_MAX || isOver() ? null : nextClaim(request));
     }
 
     /** Like {@link #claim}, for the owner of a private session. Throws if the session is over. */
-    Claim claimAsOwner(String name) {
+    Claim claimAsOwner(LockRequest request) {
         return mutex.get(() -> {
             if (isOver()) {
-                throw openFailure == null ? new LockLostException(name, "its session ended") : openFailure;
+                throw openFailure == null ? new LockLostException(request.name(), "its session ended") : openFailure;
             }
-            return nextClaim(name);
+            return nextClaim(request);
         });
     }
 
-    private Claim nextClaim(String name) {
+    private Claim nextClaim(LockRequest request) {
         claims.incrementAndGet();
         pendingIds.add(++lastId);
-        boolean isContended = pendingCountsByName.merge(name, 1, Integer::sum) > 1;
-        return new Claim(this, lastId, name, changes, isContended);
+        boolean isContended = (request.isShared() ? unsharedCountsByName : pendingCountsByName).containsKey(request.name());
+        countPending(request, 1);
+        return new Claim(this, lastId, request, changes, isContended);
+    }
+
+    private void countPending(LockRequest request, int change) {
+        pendingCountsByName.merge(request.name(), change, Session::sumUnlessZero);
+        if (!request.isShared()) {
+            unsharedCountsByName.merge(request.name(), change, Session::sumUnlessZero);
+        }
+    }
+
+    private static Integer sumUnlessZero(int count, int change) {
+        return count + change == 0 ? null : count + change;
     }
 
     /** Returns whether the claim was still pending. */
     private boolean endPending(Claim claim) {
         boolean wasPending = pendingIds.remove(claim.id());
         if (wasPending) {
-            pendingCountsByName.compute(claim.name(), (name, count) -> count > 1 ? count - 1 : null);
+            countPending(claim.request(), -1);
         }
         return wasPending;
     }
@@ -181,6 +195,10 @@ final class Session implements Runnable {
 
     private void cancel(long id) {
         endClaim(id, call(Method.CANCEL, Deadline.never()).with("request_id", id), Deadline.now());
+    }
+
+    boolean hasHold(Predicate<SessionHold> isMatch) {
+        return mutex.get(() -> holds.stream().anyMatch(isMatch));
     }
 
     /** Stops renewing a hold. Returns whether the caller must still release it, with {@link #endClaim}. */
@@ -263,6 +281,7 @@ final class Session implements Runnable {
             pendingIds.forEach(this::cancel);
             pendingIds.clear();
             pendingCountsByName.clear();
+            unsharedCountsByName.clear();
             changed.signalAll();
         });
     }

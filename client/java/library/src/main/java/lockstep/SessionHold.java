@@ -17,8 +17,8 @@ final class SessionHold extends HoldState {
     private final AtomicLong valueVersion = new AtomicLong();
     private WeakReference<Hold> handle;
     private boolean wasDiscarded;
-    /** Guarded by the mutex of {@link Closing}. */
-    private boolean hasWork = true;
+    /** Written under the mutex of {@link Closing}. */
+    private volatile boolean hasWork = true;
 
     SessionHold(Session.Claim claim, LockRequest request, Reply grant, Validity validity) {
         super(claim.session().client, request.name(), grant, validity,
@@ -49,6 +49,12 @@ final class SessionHold extends HoldState {
     boolean pollWork(Predicate<HoldState> hasNoWork) {
         hasWork = hasWork && isLive() && acquirer.isAlive() && !handle.refersTo(null) && !hasNoWork.test(this);
         return hasWork;
+    }
+
+    @Override
+    boolean hasWorkBeside() {
+        return session.hasHold(other -> other.acquirer == acquirer && other.isDismissed() && other.hasWork
+            && other.isLive() && !other.handle.refersTo(null));
     }
 
     @Override

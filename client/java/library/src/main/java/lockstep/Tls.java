@@ -32,7 +32,6 @@ import lockstep.TlsFiles.Pem;
 final class Tls {
     /** The type of a subject alternative name (RFC 5280). */
     private static final int DNS_NAME = 2;
-    private static final Pattern IP_ADDRESS = Pattern.compile("[0-9.]+|.*:.*");
     private static final String CERTIFICATE_START = "-----BEGIN CERTIFICATE-----";
     /** Other alerts, such as a balancer's {@code internal_error}, may be temporary. A wrong key is a decrypt error. */
     private static final Pattern CERTIFICATE_ALERT =
@@ -61,7 +60,7 @@ final class Tls {
         socket.startHandshake();
         if (!canJdkCheckName) {
             requireDnsName(socket, host, host::equalsIgnoreCase);
-        } else if (!IP_ADDRESS.matcher(host).matches()) {
+        } else if (!Resolver.isIpAddress(host)) {
             // If the certificate has no DNS name, the JDK has matched its common name.
             requireDnsName(socket, host, name -> true);
         }

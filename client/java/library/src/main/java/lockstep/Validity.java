@@ -25,6 +25,11 @@ record Validity(Deadline deadline, long wallDeadlineMs) {
         return new Validity(deadline.max(renewal.deadline), renewal.wallDeadlineMs);
     }
 
+    /** The earlier end on each clock. */
+    Validity min(Validity other) {
+        return new Validity(deadline.min(other.deadline), Math.min(wallDeadlineMs, other.wallDeadlineMs));
+    }
+
     /** The end by the clock that reaches it first. */
     Deadline earliest() {
         return deadline.min(Deadline.after(Duration.ofMillis(wallDeadlineMs - wallClock.getAsLong())));

@@ -12,9 +12,12 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 import java.net.URI;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
+import java.util.function.Function;
+import java.util.stream.IntStream;
 import lockstep.testing.FakeServer;
 import lockstep.testing.TestServer;
 import org.junit.jupiter.api.Test;
@@ -62,6 +65,50 @@ class BatcherTest {
             for (int i = 0; i < CALLERS; i++) {
                 client.lock(NAME + "/" + i).acquire(ofSeconds(5)).close();
             }
+        }
+    }
+
+    @Test
+    void readersOfOneLockShareRequests() throws Exception {
+        assertTrue(connectionsOfWaiters(client -> client.sharedLock(NAME)) < CALLERS / 2);
+    }
+
+    @Test
+    void writersOfOneLockAreSentAlone() throws Exception {
+        assertTrue(connectionsOfWaiters(client -> client.lock(NAME)) >= CALLERS);
+    }
+
+    @Test
+    void readerIsContendedOnlyWhileAWriterIsPending() {
+        try (var client = LockstepClient.builder(Map.of()).proxies("127.0.0.1:1").build()) {
+            var session = new Session(client, "test", false);
+            assertFalse(session.claim(client.sharedLock(NAME)).isContended());
+            Session.Claim writer = session.claim(client.lock(NAME));
+            assertTrue(writer.isContended());
+            assertTrue(session.claim(client.sharedLock(NAME)).isContended());
+            session.forget(writer, false);
+            assertFalse(session.claim(client.sharedLock(NAME)).isContended());
+            assertTrue(session.claim(client.semaphore(NAME, 2)).isContended());
+        }
+    }
+
+    /** Counts the connections that concurrent acquires open before any is answered. */
+    private static int connectionsOfWaiters(Function<LockstepClient, LockRequest> describe) throws Exception {
+        try (var server = TestServer.start();
+             var relay = new Relay(URI.create(server.proxy()).getAuthority());
+             var client = server.clientBuilder().proxies(relay.address()).ttl(ofSeconds(60)).build()) {
+            LockRequest lock = describe.apply(client);
+            lock.acquire().close();
+            relay.isFrozen = true;
+            List<Caller<Void>> callers = IntStream.range(0, CALLERS).mapToObj(i -> BatcherTest.<Void>spawn(() -> {
+                lock.acquire().close();
+                return null;
+            })).toList();
+            Thread.sleep(1_000);
+            int connections = relay.accepted.get();
+            relay.isFrozen = false;
+            results(callers);
+            return connections;
         }
     }
 
