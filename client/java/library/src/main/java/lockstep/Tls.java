@@ -118,7 +118,8 @@ final class Tls {
     private static X509Certificate[] certificates(Pem pem) {
         String[] blocks = pem.text().split(CERTIFICATE_START, -1);
         Arguments.require(blocks.length > 1, pem.quotedPath() + " has no PEM certificate");
-        return Arrays.stream(blocks).skip(1).map(block -> certificate(block, pem.quotedPath())).toArray(X509Certificate[]::new);
+        return Arrays.stream(blocks).skip(1).map(block -> certificate(block, pem.quotedPath()))
+            .toArray(X509Certificate[]::new);
     }
 
     private static X509Certificate certificate(String block, String file) {

@@ -114,7 +114,8 @@ class ArgumentsTest {
                 client.transport.proxies.stream().map(proxy -> proxy.url.toString()).toList());
         }
         Map.of("\"127.0.0.1:1\"", "\\\"127.0.0.1:1\\\"", "'127.0.0.1:1'", "'127.0.0.1:1'", "'localhost'", "'localhost'",
-            "http://localhost/a'", "http://localhost/a'", "local\rhost:1", "local\\rhost:1", "localhost:70000", "localhost:70000",
+            "http://localhost/a'", "http://localhost/a'", "local\rhost:1", "local\\rhost:1",
+            "localhost:70000", "localhost:70000",
             "http://localhost/\ud800", "http://localhost/\\ud800", "//localhost/://", "//localhost/://")
             .forEach((entry, shown) -> rejects("got \"" + shown + "\"", () -> builder().proxies(entry).build()));
         hidesSecret("LOCKSTEP_PROXY", "\"https://u:hunter2@host:1\"");

@@ -47,8 +47,8 @@ class TrustTest {
     }
 
     private void issue(String name, String options) throws Exception {
-        String arguments = "-J-XX:TieredStopAtLevel=1 -genkeypair -keyalg EC -keystore store -storepass %s -alias %s -dname CN=%s %s"
-            .formatted(PASSWORD, name, name, options);
+        String arguments = "-J-XX:TieredStopAtLevel=1 -genkeypair -keyalg EC -keystore store "
+            + "-storepass %s -alias %s -dname CN=%s %s".formatted(PASSWORD, name, name, options);
         var keytool = new ProcessBuilder(Path.of(System.getProperty("java.home"), "bin", "keytool").toString());
         keytool.command().addAll(List.of(arguments.split(" ")));
         assertEquals(0, keytool.directory(directory.toFile()).redirectError(Redirect.DISCARD).start().waitFor(), name);

@@ -145,7 +145,8 @@ public final class TestServer implements AutoCloseable {
     private void revokeAll(String name, String... options) throws IOException, InterruptedException {
         // A command's arguments would have a question mark instead, which names another lock.
         if (!UTF_8.newEncoder().canEncode(name)) {
-            throw new IllegalArgumentException("a lock name must not have an unpaired surrogate, got " + AdapterSupport.quote(name));
+            throw new IllegalArgumentException(
+                "a lock name must not have an unpaired surrogate, got " + AdapterSupport.quote(name));
         }
         for (JsonElement element : holders(name)) {
             JsonObject holder = element.getAsJsonObject();
