@@ -5,29 +5,40 @@ import re
 import shlex
 
 GUIDE = (pathlib.Path(__file__).parents[4] / "docs/ops/proxy.md").read_text()
+# The examples need more open files than a test machine may allow, so their limits are divided by this.
+SCALE = 8
+LIMIT = re.compile(
+    r"((?:maxconn|worker_connections|nofile|max_(?:connections|pending_requests|requests|retries):)[ =])(\d+)"
+)
+# systemd's soft limit, which a balancer or its example must raise.
+DEFAULT_FILE_LIMIT = ["prlimit", "--nofile=1024:"]
 
 
 def snippet(language, start=""):
     (text,) = re.findall(f"^```{language}\n({start}.*?)^```", GUIDE, re.DOTALL | re.MULTILINE)
-    return text
+    return LIMIT.sub(lambda limit: f"{limit[1]}{int(limit[2]) // SCALE}", text)
 
 
 def with_proxies(text, proxies):
     """Replaces the lines that name the example's proxies."""
-    (line,) = re.findall(".*edge1.*\n", text)
-    lines = (
-        line.replace("edge1.example.com:7410", address).replace("edge1", f"edge{i}")
-        for i, address in proxies.items()
-    )
-    return re.sub(".*edge2.*\n", "", text).replace(line, "".join(lines))
+    text = re.sub(".*edge2.*\n", "", text)
+    for line in re.findall(".*edge1.*\n", text):
+        lines = (
+            line.replace("7410", port).replace("edge1.example.com", host).replace("edge1", f"edge{i}")
+            for i, address in proxies.items()
+            for host, port in [address.split(":")]
+        )
+        text = text.replace(line, "".join(lines))
+    return text
 
 
 def haproxy(directory, address, proxies):
     listen = with_proxies(snippet("haproxy").replace("bind :7410", f"bind {address}"), proxies)
+    # The example must override the limits of an existing `defaults` section.
     (directory / "haproxy.cfg").write_text(f"""
-        global
-            maxconn 500
         defaults
+            maxconn 500
+            default-server maxconn 250
             log stdout format raw local0
             log-format "%s %ST %HPO %ts"
         {listen}""")
@@ -35,13 +46,13 @@ def haproxy(directory, address, proxies):
 
 
 def nginx(directory, address, proxies):
-    http = with_proxies(snippet("nginx").replace("listen 7410", f"listen {address}"), proxies)
+    http = with_proxies(snippet("nginx", "upstream").replace("listen 7410", f"listen {address}"), proxies)
     paths = (f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    # One process, so that killing it leaves no worker behind.
     (directory / "nginx.conf").write_text(f"""
-        daemon off; master_process off; pid nginx.pid; events {{}}
+        daemon off; user root; pid nginx.pid; {snippet("nginx", "worker_")}
         http {{ access_log off; {" ".join(paths)} {http} }}""")
-    return ["nginx", "-e", "stderr", "-p", directory, "-c", "nginx.conf"]
+    # Only a worker process applies `worker_rlimit_nofile`. The PID namespace ends it when nginx is killed.
+    return ["unshare", "--pid", "--kill-child", "nginx", "-e", "stderr", "-p", directory, "-c", "nginx.conf"]
 
 
 def traefik(directory, address, proxies):
@@ -50,4 +61,14 @@ def traefik(directory, address, proxies):
     return [*shlex.split(command), "--global.checknewversion=false"]
 
 
-PROGRAMS = {"haproxy": haproxy, "nginx": nginx, "traefik": traefik}
+def envoy(directory: pathlib.Path, address: str, proxies: dict[int, str]) -> list[str]:
+    host, port = address.split(":")
+    config = snippet("yaml", "# envoy.yaml").replace(
+        "0.0.0.0, port_value: 7410", f"{host}, port_value: {port}"
+    )
+    (directory / "envoy.yaml").write_text(with_proxies(config, proxies))
+    # Hot restart would allow only one Envoy on the machine.
+    return [*shlex.split(snippet("sh", "prlimit")), "--disable-hot-restart", "--concurrency", "2"]
+
+
+PROGRAMS = {"haproxy": haproxy, "nginx": nginx, "traefik": traefik, "envoy": envoy}

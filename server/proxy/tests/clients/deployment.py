@@ -71,9 +71,12 @@ class Deployment:
         (self.directory / "policy.toml").write_text(f"""
             principals."cert:shop" = {{}}
             principals."token:shop".tokens = ["{self._run("token create shop.token")}"]
+            principals."token:mail".tokens = ["{self._run("token create mail.token")}"]
             namespaces.shop.lock = ["cert:shop", "token:shop"]
+            namespaces.mail.lock = ["token:mail"]
         """)
         self.token = self.token_file.read_text().strip()
+        self.mail_token = (self.directory / "mail.token").read_text().strip()
         self._run(f"policy apply policy.toml --timeout 1m --endpoints {self.endpoints} {tls_flags('ops')}")
         ops = lockstep.Tls(self.ca, self.directory / "certs/ops.crt", self.directory / "certs/ops.key")
         self.admin = lockstep.Client(self.endpoints, tls=ops, trust_env=False)
@@ -94,9 +97,12 @@ class Deployment:
         self._spawn(f"node{i}", [BINARY, "serve", "--config", f"node{i}.toml"])
 
     def start_proxy(self, i, *options):
-        arguments = f"proxy --listen {self.proxies[i]} --endpoints {self.endpoints} {tls_flags('proxy')}"
-        self._spawn(f"proxy{i}", [BINARY, *arguments.split(), *options])
-        wait_until(lambda: self._is_ready(self.proxies[i]))
+        self.start_proxy_at(f"proxy{i}", self.proxies[i], *options)
+
+    def start_proxy_at(self, name: str, address: str, *options: str) -> None:
+        arguments = f"proxy --listen {address} --endpoints {self.endpoints} {tls_flags('proxy')}"
+        self._spawn(name, [BINARY, *arguments.split(), *options])
+        wait_until(lambda: self._is_ready(address))
 
     def _is_ready(self, address):
         context = ssl.create_default_context(cafile=self.ca)
@@ -115,7 +121,8 @@ class Deployment:
         (directory / "balancer.pem").write_text(
             (certs / "proxy.crt").read_text() + (certs / "proxy.key").read_text()
         )
-        self._spawn(name, balancers.PROGRAMS[program](directory, address, proxies or self.proxies), name)
+        command = balancers.PROGRAMS[program](directory, address, proxies or self.proxies)
+        self._spawn(name, [*balancers.DEFAULT_FILE_LIMIT, *command], name)
         wait_until(lambda: self._is_ready(address))
         return name
 
@@ -131,11 +138,14 @@ class Deployment:
         return [cell["leader"] for cell in json.loads(self._run(f"status --json {options}"))["cells"]]
 
     @contextlib.contextmanager
-    def stub(self, address=None):
+    def stub(self, address=None, token=None):
         """Connects to a load balancer with a token."""
         tls = grpc.ssl_channel_credentials(self.ca.read_bytes())
-        credentials = grpc.composite_channel_credentials(tls, grpc.access_token_call_credentials(self.token))
-        with grpc.secure_channel(address or self.balancer, credentials) as channel:
+        bearer = grpc.access_token_call_credentials(token or self.token)
+        credentials = grpc.composite_channel_credentials(tls, bearer)
+        # Channels to one address would otherwise share a connection.
+        options = [("grpc.use_local_subchannel_pool", 1)]
+        with grpc.secure_channel(address or self.balancer, credentials, options) as channel:
             yield LockServiceStub(channel)
 
     def close(self):

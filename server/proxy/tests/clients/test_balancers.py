@@ -207,7 +207,7 @@ def test_probes_take_a_stopping_proxy_out_of_rotation(deployment, addresses):
         time.sleep(3)
         deployment.processes["proxy1"].terminate()
         wait_until(lambda: not is_avoided(deployment.proxies[1]))
-        wait_until(lambda: is_avoided(addresses["haproxy"]) and is_avoided(addresses["traefik"]))
+        wait_until(lambda: all(is_avoided(addresses[program]) for program in ("haproxy", "traefik", "envoy")))
         assert deployment.processes["proxy1"].poll() is None
         deployment.kill("proxy1")
         assert is_avoided(addresses["nginx"])
