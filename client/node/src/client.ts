@@ -161,7 +161,10 @@ export class Client implements AsyncDisposable {
    */
   async resumeLease(name: string, key: string, options: AbortOptions = {}): Promise<Lease> {
     checkRead(name, options);
-    if (typeof key !== "string") throw new InvalidArgumentError("key must be the string from lease.key");
+    // The key is a secret, so the error does not quote it.
+    if (typeof key !== "string" || !key.isWellFormed()) {
+      throw new InvalidArgumentError("key must be the string from lease.key, without lone surrogates");
+    }
     return reportAcquire(
       this.#transport.listener,
       name,

@@ -3,7 +3,7 @@
 // Errors name a file by its setting and never quote its path, because that may be a misplaced secret.
 
 import { createPrivateKey, X509Certificate } from "node:crypto";
-import { readFileSync } from "node:fs";
+import { closeSync, openSync, readSync } from "node:fs";
 import { isAbsolute, resolve } from "node:path";
 import { createSecureContext, type SecureContext } from "node:tls";
 import { isDeepStrictEqual } from "node:util";
@@ -11,6 +11,8 @@ import { checkKeys, InvalidArgumentError } from "./errors.js";
 import type { ClientOptions, Logger, TlsOptions } from "./settings.js";
 
 const RELOAD_INTERVAL_MS = 100;
+const FILE_BYTES_MAX = 4 << 20;
+const CHUNK_BYTES = 16 << 10;
 const CA = "tls.caFile (LOCKSTEP_TLS_CA)";
 const CERT = "tls.certFile (LOCKSTEP_TLS_CERT)";
 const KEY = "tls.keyFile (LOCKSTEP_TLS_KEY)";
@@ -137,7 +139,8 @@ function buildContext(files: PemFiles): SecureContext {
     if (cert && key && !new X509Certificate(cert).checkPrivateKey(createPrivateKey(key))) {
       throw new Error("the key does not match the certificate");
     }
-    return createSecureContext({ ca, cert, key });
+    // Otherwise a CA file would need the root, even if it has the intermediate that issued the proxy's certificate.
+    return createSecureContext({ ca, cert, key, allowPartialTrustChain: ca !== undefined });
   } catch (cause) {
     throw new InvalidArgumentError(`the TLS certificate or key is unusable: ${cause}`, { cause });
   }
@@ -173,15 +176,36 @@ function absolutePath(path: string | undefined): string | undefined {
 /** It is synchronous, so that keep-alives never wait for the application's work in the thread pool. */
 function read(path: string | undefined, setting: string): string | undefined {
   if (!path) return undefined;
-  let contents: string;
+  let bytes: Buffer;
   try {
-    contents = readFileSync(path, "utf8").trim();
+    bytes = readStart(path, FILE_BYTES_MAX + 1);
   } catch (error) {
     const { code } = error as NodeJS.ErrnoException;
     throw new InvalidArgumentError(
       `cannot read ${setting}: ${code}; it must be a file's path, not its contents`,
     );
   }
+  if (bytes.length > FILE_BYTES_MAX)
+    throw new InvalidArgumentError(`the file in ${setting} is larger than 4 MiB`);
+  const contents = bytes.toString().trim();
   if (!contents) throw new InvalidArgumentError(`the file in ${setting} is empty`);
   return contents;
+}
+
+/** Reads up to `bytesMax` bytes. It does not ask for the file's size, because a pipe or a device has none. */
+function readStart(path: string, bytesMax: number): Buffer {
+  const descriptor = openSync(path, "r");
+  try {
+    const buffer = Buffer.allocUnsafe(CHUNK_BYTES);
+    const chunks: Buffer[] = [];
+    for (let left = bytesMax; left > 0; ) {
+      const length = readSync(descriptor, buffer, { length: Math.min(left, CHUNK_BYTES) });
+      if (length === 0) break;
+      chunks.push(Buffer.from(buffer.subarray(0, length)));
+      left -= length;
+    }
+    return Buffer.concat(chunks);
+  } finally {
+    closeSync(descriptor);
+  }
 }

@@ -83,7 +83,16 @@ export class ClosedError extends LockstepError {
 }
 
 export function invalid(name: string, expected: string, value: unknown): InvalidArgumentError {
-  return new InvalidArgumentError(`${name} must be ${expected}; got ${inspect(value)}`);
+  return new InvalidArgumentError(`${name} must be ${expected}; got ${quote(value)}`);
+}
+
+/** Shows a user's value on one line, with its control characters escaped. */
+export function quote(value: unknown): string {
+  return escapeControls(inspect(value, { breakLength: Infinity, compact: true }));
+}
+
+function escapeControls(text: string): string {
+  return text.replace(/\p{Cc}/gu, (character) => inspect(character).slice(1, -1));
 }
 
 export function checkRange(name: string, value: unknown, min: number, max: number): void {
@@ -96,6 +105,7 @@ export function checkText(name: string, value: unknown, bytesMax: number): void 
   if (typeof value !== "string" || Buffer.byteLength(value) > bytesMax) {
     throw invalid(name, `a string of at most ${bytesMax} bytes`, value);
   }
+  checkUnicode(name, value);
 }
 
 /** A lone surrogate has no UTF-8 form. */
@@ -112,7 +122,9 @@ export function checkKeys(options: object, valid: readonly string[]): void {
   }
   const unknown = Object.keys(options).find((key) => !valid.includes(key));
   if (unknown !== undefined) {
-    throw new InvalidArgumentError(`unknown option ${unknown}; valid options are: ${valid.join(", ")}`);
+    throw new InvalidArgumentError(
+      `unknown option ${quote(unknown)}; valid options are: ${valid.join(", ")}`,
+    );
   }
 }
 
@@ -122,5 +134,5 @@ export function hasCode(error: unknown, codes: string[]): boolean {
 
 /** An application can throw any value, even one without a string form. */
 export function describeError(error: unknown): string {
-  return error instanceof Error ? String(error) : inspect(error);
+  return error instanceof Error ? escapeControls(String(error)) : quote(error);
 }

@@ -3,8 +3,8 @@
 import { checkText, checkUnicode, invalid } from "./errors.js";
 
 const NAME_BYTES_MAX = 512;
-/** Captures the namespace and the last segment after it. `Cs` is a lone surrogate, which has no UTF-8 form. */
-const PATH = /^\/ls\/([^/\p{Cc}\p{Cs}]+)(\/[^/\p{Cc}\p{Cs}]+)*$/u;
+/** Captures the namespace and the last segment after it. */
+const PATH = /^\/ls\/([^/\p{Cc}]+)(\/[^/\p{Cc}]+)*$/u;
 
 /**
  * Turns any text, such as a user's input, into one segment of a lock name. Different texts give different segments,

@@ -1,6 +1,6 @@
 // A worker of a pool that divides partitions: its arguments, and the loop that joins again.
 
-import { checkText, checkUnicode } from "./errors.js";
+import { checkText } from "./errors.js";
 import { Membership, type Worker } from "./partitions/membership.js";
 import { checkCount, checkId, formatMember, parsePoolName } from "./partitions/pool.js";
 import { Runner, type Work } from "./partitions/work.js";
@@ -29,7 +29,6 @@ export function parseWorker(name: string, count: number, work: Work, options: Pa
   const { id = "", address = "" } = options;
   checkId(id);
   checkText("address", address, VALUE_BYTES_MAX);
-  checkUnicode("address", address);
   const value = formatMember({ count, id, isLeaving: false });
   const memberRequest = new LockRequest(members, { mode: "shared", value });
   const slotRequest = new LockRequest(slots, { mode: "semaphore", permits: count, value: address });

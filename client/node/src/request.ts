@@ -1,6 +1,6 @@
 // An acquire's options, and the long poll that sessions and leases share.
 
-import { checkKeys, checkRange, checkText, checkUnicode, invalid } from "./errors.js";
+import { checkKeys, checkRange, checkText, invalid } from "./errors.js";
 import { parseName } from "./name.js";
 import type { Replies } from "./protocol.js";
 import type { Scope } from "./scope.js";
@@ -14,7 +14,7 @@ export interface AbortOptions {
 
 /** How to acquire a lock. */
 export interface LockOptions extends AbortOptions {
-  /** Admits one holder (the default), any number of readers, or up to `permits` holders. */
+  /** Admits one holder (the default), up to 1,024 readers, or up to `permits` holders. */
   mode?: "exclusive" | "shared" | "semaphore";
   /** The size of a semaphore, from 1 to 65,535. */
   permits?: number;
@@ -54,7 +54,6 @@ export const LOCK_KEYS = ["timeoutMs", "wait", ...LEAD_KEYS];
 
 export function encodeValue(value: string): string {
   checkText("value", value, VALUE_BYTES_MAX);
-  checkUnicode("value", value);
   return value && Buffer.from(value).toString("base64");
 }
 

@@ -1,14 +1,16 @@
 // The client's options, checked and combined with the environment.
-//
-// Errors name an address by its setting and never quote it, because it may be a misplaced secret.
 
 import { hostname } from "node:os";
 import { Credentials } from "./credentials.js";
-import { checkKeys, checkRange, checkText, InvalidArgumentError, invalid } from "./errors.js";
+import { checkKeys, checkRange, checkText, InvalidArgumentError, invalid, quote } from "./errors.js";
 import { checkListener, type Listener } from "./listener.js";
 import { stderrLogger } from "./stderr.js";
 
 export const DEFAULT_PROXY = "127.0.0.1:7410";
+/** `URL` accepts quotes and other punctuation in a host name. */
+const HOST = /^([\w.-]+|\[.+\])$/;
+/** A sign of a password, of a URL's query or fragment, or of a misplaced token. */
+const SECRET = /[@?#]|lst_/;
 
 /** The settings of a client. An option takes precedence over its environment variable. */
 export interface ClientOptions {
@@ -113,8 +115,7 @@ export function resolveSettings(options: ClientOptions): Settings {
   const guardedLogger = guardLogger(logger);
   const credentials = new Credentials(options, env, guardedLogger);
   const usesTls = options.tls !== undefined || credentials.hasTlsFiles;
-  const addresses = String(proxy).split(",");
-  const proxies = addresses.map((address) => parseProxy(address.trim(), usesTls));
+  const proxies = parseProxies(String(proxy), usesTls);
   const exposed = proxies.find((url) => url.protocol === "http:" && !isLoopback(url));
   if (exposed && credentials.token !== undefined) {
     throw new InvalidArgumentError(
@@ -153,14 +154,27 @@ function parseKeepProxyOrder(text: string): boolean {
   return text === "true";
 }
 
-function parseProxy(address: string, usesTls: boolean): URL {
+function parseProxies(list: string, usesTls: boolean): URL[] {
+  return list.split(",").map((entry) => {
+    const address = entry.trim();
+    const url = parseProxy(address, usesTls);
+    if (url) return url;
+    // A password can contain a comma, so its other part may be in any entry.
+    const shown = SECRET.test(list) ? "a value that may contain a secret" : quote(address);
+    throw new InvalidArgumentError(
+      `each proxy (LOCKSTEP_PROXY) must be host:port, http://host:port or https://host:port, without quotes, a user, password or path; got ${shown}`,
+    );
+  });
+}
+
+/** Returns `undefined` if the address is malformed. */
+function parseProxy(address: string, usesTls: boolean): URL | undefined {
+  // `URL` would drop a line break, and so join two host names.
+  if (/\p{Cc}/u.test(address)) return undefined;
   const text = /^[^/]+:\d+$/.test(address) ? `${usesTls ? "https" : "http"}://${address}` : address;
   const url = URL.canParse(text) ? new URL(text) : undefined;
-  if (!url || !/^https?:$/.test(url.protocol) || url.href !== `${url.origin}/`) {
-    throw new InvalidArgumentError(
-      "each proxy (LOCKSTEP_PROXY) must be host:port, http://host:port or https://host:port, without a user, password or path",
-    );
-  }
+  if (!url || !/^https?:$/.test(url.protocol) || !HOST.test(url.hostname)) return undefined;
+  if (url.href !== `${url.origin}/`) return undefined;
   if (usesTls && url.protocol === "http:")
     throw invalid("a proxy", "host:port or https:// with TLS", url.origin);
   return url;

@@ -13,7 +13,8 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { promisify } from "node:util";
 import { Client } from "./client.js";
-import { checkKeys, LockstepError } from "./errors.js";
+import { checkKeys, LockstepError, quote } from "./errors.js";
+import { parseName } from "./name.js";
 import type { ClientOptions } from "./settings.js";
 import { keepProcessAlive } from "./time.js";
 
@@ -89,6 +90,7 @@ export class TestServer implements AsyncDisposable {
    * A holder notices within a third of its `ttlMs`, and a lease when it is renewed.
    */
   async revoke(name: string, { force = true }: { force?: boolean } = {}): Promise<void> {
+    parseName(name);
     const { holders } = JSON.parse(await this.#command("get", name, "--json"));
     for (const { token, session } of holders) {
       await this.#command("revoke", name, token, `--session=${session}`, ...(force ? ["--force"] : []));
@@ -136,7 +138,9 @@ export class TestServer implements AsyncDisposable {
     clearTimeout(watchdog);
     if (!this.#proxy) {
       const advice = "see its output, and check that it is on PATH or named by LOCKSTEP_BINARY";
-      throw new LockstepError(`cannot start ${this.#binary}; ${advice}`, { cause: await this.#exited });
+      throw new LockstepError(`cannot start ${quote(this.#binary)}; ${advice}`, {
+        cause: await this.#exited,
+      });
     }
     output.resume().unref();
     this.#process.unref();

@@ -407,7 +407,7 @@ test("an invalid argument states the valid choices", async (t) => {
     [() => client.acquire("job"), /\/ls\/NAMESPACE\/PATH/],
     [() => client.acquire(name, { mode: "read" }), /exclusive, shared, semaphore/],
     [() => client.acquire(name, { mode: "semaphore" }), /permits .* 1 to 65535/],
-    [() => client.acquire(name, { timeout: 5 }), /unknown option timeout; .*timeoutMs/],
+    [() => client.acquire(name, { timeout: 5 }), /unknown option 'timeout'; .*timeoutMs/],
     [() => client.acquire(name, { timeoutMs: Number.NaN }), /at least 0/],
     [() => client.acquireLease(name, { ttlMs: 30 }), /1000 to 86400000/],
     [() => client.resumeLease(name, "short"), /16 to 128 bytes/],
@@ -442,6 +442,7 @@ test("a misplaced secret appears in no error", () => {
     { LOCKSTEP_PROXY: "https://user:hunter2@edge1:7410" },
     { LOCKSTEP_PROXY: "user:hunter2,x@edge1:7410" },
     { LOCKSTEP_PROXY: "https://edge1:7410/?token=hunter2" },
+    { LOCKSTEP_PROXY: "lst_hunter2" },
   ];
   const isDiscreet = (error) => error instanceof InvalidArgumentError && !inspect(error).includes("hunter2");
   for (const env of cases) assert.throws(() => new Client({ env }), isDiscreet);
