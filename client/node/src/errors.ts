@@ -82,6 +82,16 @@ export class ClosedError extends LockstepError {
   override name = "ClosedError";
 }
 
+/** Returns an error without a stack trace. */
+export function tracelessLoss(message: string): LockLostError {
+  const { stackTraceLimit } = Error;
+  // Unlike an assignment, this does not throw under `--frozen-intrinsics`.
+  Reflect.set(Error, "stackTraceLimit", 0);
+  const error = new LockLostError(message);
+  Reflect.set(Error, "stackTraceLimit", stackTraceLimit);
+  return error;
+}
+
 export function invalid(name: string, expected: string, value: unknown): InvalidArgumentError {
   return new InvalidArgumentError(`${name} must be ${expected}; got ${quote(value)}`);
 }

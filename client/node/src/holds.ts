@@ -31,8 +31,8 @@ export class Holds {
     const entries = this.#entries.get(name) ?? new Set();
     this.#entries.set(name, entries.add(entry));
     hold.ended.subscribe(() => {
-      entries.delete(entry);
-      if (entries.size === 0) this.#entries.delete(name);
+      if (entries.size === 1) this.#entries.delete(name);
+      else entries.delete(entry);
     });
   }
 

@@ -1,7 +1,7 @@
 // A granted lock. Every read checks the deadlines itself, because timers do not fire in a blocked event loop.
 
 import { detach } from "./context.js";
-import { LockLostError, UnavailableError } from "./errors.js";
+import { LockLostError, tracelessLoss, UnavailableError } from "./errors.js";
 import type { Grant } from "./protocol.js";
 import { type AbortOptions, checkAbortOptions, encodeValue } from "./request.js";
 import { Scope } from "./scope.js";
@@ -70,6 +70,13 @@ export interface Backing {
   release(): Promise<boolean>;
 }
 
+/** What a hold needs from its lock set. */
+interface ParentSet {
+  readonly isLost: boolean;
+  /** The hold was lost in another way than by a timely close of the client, which counts as a release. */
+  onFailed(): void;
+}
+
 export class Hold implements Lock {
   readonly name: string;
   readonly slot: number;
@@ -82,9 +89,7 @@ export class Hold implements Lock {
   readonly #lost = new Scope();
   readonly #releaseRequested = new Scope();
   #loss: LockLostError | undefined;
-  #set: readonly Hold[] = [];
-  /** Whether it was lost in another way than by a timely close of the client, which counts as a release. */
-  #hasFailed = false;
+  #set: ParentSet | undefined;
   #doubt: UnavailableError | undefined;
   #wasLastReadInDoubt = false;
   #release: Promise<boolean> | undefined;
@@ -172,12 +177,17 @@ export class Hold implements Lock {
   }
 
   get isInLostSet(): boolean {
-    return this.#set.some((hold) => hold.#hasFailed || hold.#isOverdue);
+    return this.#set?.isLost ?? false;
+  }
+
+  /** The deadlines that can still make it fail. */
+  get pendingDeadlines(): readonly Deadline[] {
+    return this.#release ? [] : this.#backing.deadlines;
   }
 
   /** Unlike `checkDeadlines`, this runs none of the application's listeners. */
   get #isOverdue(): boolean {
-    return !this.#release && this.#backing.deadlines.some((deadline) => deadline.hasPassed);
+    return this.pendingDeadlines.some((deadline) => deadline.hasPassed);
   }
 
   /** Whether a close has ended the hold for its block, while the cluster keeps it until the block's release. */
@@ -197,8 +207,8 @@ export class Hold implements Lock {
     this.#isInBlock = true;
   }
 
-  joinSet(holds: readonly Hold[]): void {
-    this.#set = holds;
+  joinSet(set: ParentSet): void {
+    this.#set = set;
   }
 
   /** Whether work that has returned, or has thrown `error`, did so because a deadline was in doubt. */
@@ -241,7 +251,7 @@ export class Hold implements Lock {
   onLost(reason: string): void {
     if (this.#release) return;
     // A hold can still fail after a close, and its set then owes the lock-delay.
-    this.#hasFailed ||= reason !== CLIENT_CLOSED || this.#isOverdue;
+    if (this.#set && (reason !== CLIENT_CLOSED || this.#isOverdue)) this.#set.onFailed();
     if (this.#loss) return;
     this.#isKept = this.#isInBlock && reason === CLIENT_CLOSED;
     this.#recordLoss(reason);
@@ -282,7 +292,9 @@ export class Hold implements Lock {
   }
 
   #recordLoss(reason: string): void {
-    this.#loss = new LockLostError(`lost ${this.name}: ${reason}`);
+    const message = `lost ${this.name}: ${reason}`;
+    // Capturing the same stack trace for each lock would take most of a close's time.
+    this.#loss = reason === CLIENT_CLOSED ? tracelessLoss(message) : new LockLostError(message);
     if (reason === CLIENT_CLOSED || reason === POOL_LEFT) return;
     // A lease outlives its client, but its reports do not.
     if (this.#transport.isClosed) return;

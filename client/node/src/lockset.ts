@@ -3,6 +3,7 @@
 import { invalid, type LockLostError } from "./errors.js";
 import type { Hold, Lock } from "./lock.js";
 import { Scope } from "./scope.js";
+import { SetState } from "./setstate.js";
 
 /**
  * The locks of {@link Client.acquireAll}. If one is lost, the others stay held until the release, and then keep
@@ -31,24 +32,23 @@ export interface LockSet extends AsyncDisposable {
   release(): Promise<boolean>;
 }
 
-/** Its scopes need no closing, because their parents live no longer than the set. */
 export class HoldSet implements LockSet {
   readonly locks: readonly Lock[];
   readonly #holds: readonly Hold[];
-  readonly #stop: Scope;
+  readonly #byName: ReadonlyMap<string, Hold>;
+  readonly #state: SetState;
   #releaseRequested: Scope | undefined;
 
   /** `locks` are the application's references to `holds`. */
   constructor(holds: Hold[], locks: Lock[]) {
     this.locks = Object.freeze(locks);
     this.#holds = holds;
-    for (const hold of holds) hold.joinSet(holds);
-    this.#stop = new Scope(...holds.map((hold) => hold.stop));
+    this.#byName = new Map(holds.map((hold) => [hold.name, hold]));
+    this.#state = new SetState(holds);
   }
 
   get stop(): Scope {
-    for (const lock of this.#holds) lock.checkDeadlines();
-    return this.#stop;
+    return this.#state.stop;
   }
 
   get signal(): AbortSignal {
@@ -56,12 +56,16 @@ export class HoldSet implements LockSet {
   }
 
   get releaseRequested(): AbortSignal {
-    this.#releaseRequested ??= new Scope(...this.#holds.map((lock) => lock.releaseRequested));
+    if (!this.#releaseRequested) {
+      const any = new Scope();
+      for (const hold of this.#holds) hold.releaseRequest.subscribe((reason) => any.abort(reason));
+      this.#releaseRequested = any;
+    }
     return this.#releaseRequested.signal;
   }
 
   get isHeld(): boolean {
-    return this.#holds.every((lock) => lock.isHeld);
+    return this.#state.findUnheld() === undefined;
   }
 
   get loss(): LockLostError | undefined {
@@ -73,9 +77,9 @@ export class HoldSet implements LockSet {
   }
 
   fenceOf(name: string): bigint {
-    const named = this.#holds.find((lock) => lock.name === name);
+    const named = this.#byName.get(name);
     if (!named) throw invalid("name", "one of the set's locks", name);
-    for (const lock of this.#holds) lock.throwUnlessHeld();
+    this.#state.findUnheld()?.throwUnlessHeld();
     return named.fence;
   }
 

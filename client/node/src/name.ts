@@ -38,5 +38,6 @@ export function orderNames(names: readonly string[]): string[] {
   if (!Array.isArray(names) || names.length === 0)
     throw invalid("names", "an array of at least one lock name", names);
   for (const name of names) parseName(name);
-  return [...new Set(names)].sort((a, b) => Buffer.compare(Buffer.from(a), Buffer.from(b)));
+  const encoded = Array.from(new Set(names), (name) => Buffer.from(name));
+  return encoded.sort(Buffer.compare).map(String);
 }

@@ -36,6 +36,12 @@ interface Claim {
   changeCounter: string;
 }
 
+/** Counts the acquires of one lock. */
+interface Pending {
+  all: number;
+  shared: number;
+}
+
 interface OpenWaiter {
   request: LockRequest;
   scope: Scope;
@@ -58,8 +64,8 @@ export class Session {
   readonly #claims = new Set<Claim>();
   /** The claims with an unconfirmed release or cancel, which the cluster may still have. */
   readonly #deliveries = new Set<Claim>();
-  /** The number of acquires of each name that have no outcome yet. */
-  readonly #pending = new Map<string, number>();
+  /** The acquires that have no outcome yet, by name. */
+  readonly #pending = new Map<string, Pending>();
   readonly #transit = new Gate(TRANSIT_MAX, TRANSIT_MS);
   readonly #acquires: Batcher;
   readonly #releases: Batcher;
@@ -103,8 +109,8 @@ export class Session {
   async acquire(request: LockRequest, caller: Scope, onRetry?: () => void): Promise<Hold | Miss> {
     const claim: Claim = { request, requestId: 0, changeCounter: this.#changeCounter };
     this.#claims.add(claim);
-    const isContended = this.#pending.has(request.name);
-    this.#countPending(request.name, 1);
+    const { all, shared } = this.#countPending(request, 1);
+    const isContended = all > 1 && shared < all;
     // A contended acquire that can wait is sent alone. In a batch, it would need a second request.
     const batcher = isContended && !request.isTry ? undefined : this.#acquires;
     const scope = new Scope(caller, this.#life);
@@ -127,7 +133,7 @@ export class Session {
       throw error;
     } finally {
       scope.close();
-      this.#countPending(request.name, -1);
+      this.#countPending(request, -1);
       if (!claim.hold) this.#forget(claim);
     }
   }
@@ -241,10 +247,13 @@ export class Session {
     });
   }
 
-  #countPending(name: string, change: number): void {
-    const count = (this.#pending.get(name) ?? 0) + change;
-    if (count > 0) this.#pending.set(name, count);
+  #countPending({ name, options }: LockRequest, change: number): Pending {
+    const pending = this.#pending.get(name) ?? { all: 0, shared: 0 };
+    pending.all += change;
+    if (options.mode === "shared") pending.shared += change;
+    if (pending.all > 0) this.#pending.set(name, pending);
     else this.#pending.delete(name);
+    return pending;
   }
 
   /** Paces a burst, and numbers each request as it is first sent, so that few overtake each other. */

@@ -23,6 +23,9 @@ export function after(start: Instant, ms: number): Instant {
   return { monotonicMs: start.monotonicMs + ms, wallMs: start.wallMs + ms };
 }
 
+/** How often any deadline has moved back on the wall clock, which happens after that clock was set back. */
+let setbacks = 0;
+
 /** The local end of a session, lease or hold. Only the monotonic clock makes it pass, and then it never moves. */
 export class Deadline {
   /** Why a lock is lost at this deadline. */
@@ -36,6 +39,10 @@ export class Deadline {
     this.#onPassed = onPassed;
     this.#at = at;
     this.#timer = this.#arm();
+  }
+
+  get at(): Readonly<Instant> {
+    return this.#at;
   }
 
   get hasPassed(): boolean {
@@ -53,6 +60,7 @@ export class Deadline {
 
   extend(at: Instant): void {
     if (this.hasPassed) return;
+    if (at.wallMs < this.#at.wallMs) setbacks++;
     this.#at = { monotonicMs: Math.max(this.#at.monotonicMs, at.monotonicMs), wallMs: at.wallMs };
   }
 
@@ -67,6 +75,27 @@ export class Deadline {
     };
     const delayMs = Math.max(0, this.#at.monotonicMs - performance.now());
     return setTimeout(onTimer, Math.min(delayMs, TIMER_MS_MAX)).unref();
+  }
+}
+
+/** The earliest of many deadlines on each clock, when it was created. Until then, none has passed or is in doubt. */
+export class Horizon {
+  readonly #at: Instant = { monotonicMs: Infinity, wallMs: Infinity };
+  readonly #setbacks = setbacks;
+
+  constructor(deadlines: readonly Deadline[]) {
+    for (const { at } of deadlines) {
+      this.#at.monotonicMs = Math.min(this.#at.monotonicMs, at.monotonicMs);
+      this.#at.wallMs = Math.min(this.#at.wallMs, at.wallMs);
+    }
+  }
+
+  get mayHavePassed(): boolean {
+    return performance.now() >= this.#at.monotonicMs;
+  }
+
+  get mayBeInDoubt(): boolean {
+    return Date.now() > this.#at.wallMs || this.#setbacks !== setbacks;
   }
 }
 

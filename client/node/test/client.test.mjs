@@ -121,6 +121,27 @@ test("a burst of tries gets every free lock", async (t) => {
   assert.ok(locks.every((lock) => lock.isHeld));
 });
 
+test("acquires of one lock share a batch only while all are shared", async (t) => {
+  const balancer = await startBalancer(t, server);
+  const { client, name } = setUp(t, { proxy: balancer.proxy });
+  const countSingles = async (modes) => {
+    balancer.paths.length = 0;
+    await Promise.all(modes.map((mode) => client.withLock(name, () => {}, { mode })));
+    return balancer.paths.filter((path) => path === "/v1/acquire").length;
+  };
+  const readers = Array(20).fill("shared");
+  assert.ok((await countSingles(["exclusive", ...readers])) >= readers.length);
+  assert.ok(!balancer.paths.includes("/v1/acquire-batch"));
+  assert.ok((await countSingles(readers)) <= 1);
+});
+
+test("a batch's reply is decoded once", async (t) => {
+  const { client, name } = setUp(t);
+  const { mock } = t.mock.method(JSON, "parse");
+  await Promise.all(Array.from({ length: 40 }, (_, i) => client.acquire(`${name}/${i}`)));
+  assert.ok(mock.callCount() < 10, `${mock.callCount()} texts were decoded`);
+});
+
 test("the largest acquires fit in their batches", async (t) => {
   const balancer = await startBalancer(t, server);
   const { client, name } = setUp(t, { proxy: balancer.proxy });

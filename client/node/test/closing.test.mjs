@@ -145,6 +145,15 @@ test("slow releases delay no handover after the last block, which waits for the 
   assert.equal(await holderCount(name), 0);
 });
 
+test("a close captures no stack trace per lock, and keeps the application's limit", async () => {
+  const client = new FakeClient();
+  const lock = await client.acquire("/ls/test/trace");
+  const limit = Error.stackTraceLimit;
+  await client.close();
+  assert.equal(lock.signal.reason.stack, "LockLostError: lost /ls/test/trace: the client was closed");
+  assert.equal(Error.stackTraceLimit, limit);
+});
+
 test("a block can close its own client, also a fake", async (t) => {
   const { client, name } = setUp(t);
   const closeInside = (each, check) =>

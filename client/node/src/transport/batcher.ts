@@ -179,7 +179,7 @@ export class Batcher {
         exchange.fail(new RepeatAloneError(new Rejection(error)));
       } else {
         exchange.status = error?.status ?? 200;
-        exchange.onData(JSON.stringify(error ?? reply));
+        exchange.batchResult = error ?? reply;
         exchange.onEnd();
       }
     }

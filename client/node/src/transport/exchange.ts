@@ -34,6 +34,8 @@ export class Exchange {
   readonly request: Request;
   status = 0;
   contentType = "";
+  /** Takes the place of the response's body, if the request was part of a batch. */
+  batchResult: object | undefined;
   /** The time since it was queued, was sent or received data. */
   silentMs = 0;
   /** Removes the request from its queue or connection. */

@@ -17,8 +17,12 @@ export class Rejection extends Error {
 export class PlaintextError extends Error {}
 
 /** Returns the reply in a body or in an event's data, or throws. */
-export function parseReply<M extends Method>(method: M, { status }: Exchange, text: string): Replies[M] {
-  const body = parseObject(text);
+export function parseReply<M extends Method>(
+  method: M,
+  { status, batchResult }: Exchange,
+  text: string,
+): Replies[M] {
+  const body = asObject(batchResult ?? parseJson(text));
   if (body?.reason === "TLS_REQUIRED") throw new PlaintextError("HTTP status 400");
   if (typeof body?.reason === "string" && typeof body.status === "number") {
     throw new Rejection(body as unknown as Problem);
@@ -43,10 +47,13 @@ export async function* events(exchange: Exchange): AsyncGenerator<string> {
   }
 }
 
-function parseObject(text: string): Record<string, unknown> | undefined {
+function asObject(value: unknown): Record<string, unknown> | undefined {
+  return value && typeof value === "object" ? (value as Record<string, unknown>) : undefined;
+}
+
+function parseJson(text: string): unknown {
   try {
-    const value = JSON.parse(text);
-    return value && typeof value === "object" ? value : undefined;
+    return JSON.parse(text);
   } catch {
     return undefined;
   }
