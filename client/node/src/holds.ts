@@ -41,7 +41,7 @@ export class Holds {
   }
 
   isLeader(name: string): boolean {
-    return this.#current(name).some((entry) => !entry.isShared && entry.hold.isValid);
+    return [...(this.#entries.get(name) ?? [])].some((entry) => !entry.isShared && entry.hold.isValid);
   }
 
   isBlocking(request: LockRequest): boolean {

@@ -124,3 +124,12 @@ test("a generator is refused as work, because it would run after the release", a
     await assert.rejects(client.partitions(name, 1, work), refusal);
   }
 });
+
+test("isLeader checks no reader's deadlines", async (t) => {
+  const client = new FakeClient();
+  t.after(() => client.close());
+  const reader = await client.acquire("/ls/test/readers", { mode: "shared" });
+  const { mock } = t.mock.method(performance, "now");
+  assert.equal(client.isLeader(reader.name), false);
+  assert.equal(mock.callCount(), 0);
+});
