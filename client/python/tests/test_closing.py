@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import sys
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from types import FrameType
 from typing import Any, cast
 
 import pytest
@@ -149,3 +151,29 @@ def test_pending_close_warns_once_and_ends_with_the_process(server: Server, spaw
     read_until(process.stderr, "close is still pending")
     assert process.communicate(timeout=10) == ("", "") and process.returncode == 0
     server.wait_for(NAME, holders=0, timeout=0)
+
+
+def lines_run_by_close() -> int:
+    """Close a new client, and count the lines that it runs in the module that tracks holds."""
+    client = Client()
+    count = 0
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        nonlocal count
+        count += event == "line" and frame.f_globals["__name__"] == "lockstep._base"
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        client.close()
+    finally:
+        sys.settrace(previous)
+    return count
+
+
+def test_close_does_not_visit_the_holds_of_other_clients(lockstep_client: Client) -> None:
+    with contextlib.ExitStack() as stack:
+        holds = [stack.enter_context(lockstep_client.lock(f"{NAME}/{index}")) for index in range(100)]
+        assert 0 < lines_run_by_close() < len(holds)
+        assert all(hold.held for hold in holds)

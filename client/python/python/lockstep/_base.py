@@ -203,6 +203,8 @@ class BaseClient:
             trust_env=trust_env,
         )
         self._listener = listener
+        # This client's entries of `_holds`, so that a close does not visit those of other clients.
+        self._unreleased: dict[_native.Hold, Unreleased] = {}
         self._is_closed = False
         self._is_redirected = False
         self._current: _native.Client | None = None
@@ -276,15 +278,19 @@ class BaseClient:
         return self._current
 
     def _holds(self) -> dict[_native.Hold, tuple[str, ...]]:
-        return {hold: names for hold, (client, names, _) in _holds.copy().items() if client is self}
+        return {hold: entry.names for hold, entry in self._unreleased.copy().items()}
 
     def _has_block_on_this_thread(self) -> bool:
-        holds = (watcher() for client, _, watcher in _holds.copy().values() if client is self)
+        holds = (entry.watcher() for entry in self._unreleased.copy().values())
         return any(hold and hold._block_thread == threading.get_ident() for hold in holds)
 
     def _forget_holds(self) -> None:
-        for hold in self._holds():
-            _holds.pop(hold, None)
+        for hold in self._unreleased.copy():
+            self._forget(hold)
+
+    def _forget(self, hold: _native.Hold) -> None:
+        self._unreleased.pop(hold, None)
+        _holds.pop(hold, None)
 
 
 class BaseLock(Scoped):
@@ -358,7 +364,8 @@ class Backoff:
 
 def _on_dropped(hold: _native.Hold, names: tuple[str, ...]) -> None:
     if hold.is_released():
-        _holds.pop(hold, None)
+        if entry := _holds.get(hold):
+            entry.client._forget(hold)
     elif hold.remaining() > 0:
         # Releasing the lock here would expose work that still relies on it.
         locks = ", ".join(names)
@@ -393,7 +400,8 @@ class BaseHold(Scoped):
         """Keep the lock until it is released. Before this call, dropping the hold releases it."""
         hold = self._hold
         names = self._names
-        _holds[hold] = Unreleased(self._client, names, weakref.ref(self, lambda _: _on_dropped(hold, names)))
+        entry = Unreleased(self._client, names, weakref.ref(self, lambda _: _on_dropped(hold, names)))
+        _holds[hold] = self._client._unreleased[hold] = entry
         return self
 
     @property
@@ -499,7 +507,7 @@ class BaseHold(Scoped):
 
     def _release_in_background(self) -> None:
         self._hold.release_in_background()
-        _holds.pop(self._hold, None)
+        self._client._forget(self._hold)
 
     @contextlib.contextmanager
     def _releasing(self) -> Iterator["_native.Task[object]"]:
