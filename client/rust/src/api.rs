@@ -11,6 +11,7 @@ mod closing;
 pub(crate) mod config;
 pub(crate) mod discovery;
 pub(crate) mod election;
+mod first_of;
 mod grace;
 pub(crate) mod guard;
 pub(crate) mod hold;

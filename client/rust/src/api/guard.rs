@@ -5,16 +5,15 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use lockstep_wire::{FencingToken, SessionName};
 use tokio::sync::oneshot;
 
 use crate::api::acquisition::Acquisition;
+use crate::api::first_of::first_of;
 use crate::api::hold::Hold;
 use crate::api::set::{HoldSet, HoldSets};
 use crate::api::set_validity::SetValidity;
@@ -329,21 +328,6 @@ impl LockHandle {
                 detail: format!("this handle covers {} locks; use `{property}_of`", several.len()),
             }),
         }
-    }
-}
-
-/// Resolves when any of the futures does.
-fn first_of<F: Future, I: Iterator<Item = F>>(futures: I) -> FirstOf<F> {
-    FirstOf(futures.map(Box::pin).collect())
-}
-
-struct FirstOf<F>(Vec<Pin<Box<F>>>);
-
-impl<F: Future> Future for FirstOf<F> {
-    type Output = F::Output;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        self.0.iter_mut().map(|one| one.as_mut().poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 }
 
