@@ -177,7 +177,10 @@ impl LockHandle {
 
     /// Returns whether an operator has asked for any of the locks with `lockstep revoke`.
     pub fn is_release_requested(&self) -> bool {
-        self.0.holds.iter().any(|hold| hold.is_release_requested())
+        match &self.0.validity {
+            Some(validity) => validity.is_release_requested(),
+            None => self.0.holds[0].is_release_requested(),
+        }
     }
 
     /// Resolves when an operator asks for any of the locks with `lockstep revoke`. They stay held, so the

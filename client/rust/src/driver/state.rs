@@ -98,7 +98,10 @@ pub(crate) struct HoldState {
     /// Set when the hold ends for the application. `None` means that it was released or the driver stopped.
     pub(crate) end: OnceLock<Option<LossReason>>,
     pub(crate) ended: Notify,
-    pub(crate) end_flags: EndFlags,
+    /// Raised before the hold's loss or release is published.
+    pub(crate) end_flags: SetFlags,
+    /// Raised before a release request is published.
+    pub(crate) release_request_flags: SetFlags,
     pub(crate) is_release_requested: AtomicBool,
     pub(crate) release_requested: Notify,
     /// Set if the hold has a lock-delay and its set was lost.
@@ -129,11 +132,11 @@ impl HoldState {
     }
 }
 
-/// The flags of the lock sets that include a hold. They are raised before its loss or release is published.
+/// The flags that report one event of a hold to the lock sets that include it.
 #[derive(Debug, Default)]
-pub(crate) struct EndFlags(Mutex<(bool, Vec<Weak<AtomicBool>>)>);
+pub(crate) struct SetFlags(Mutex<(bool, Vec<Weak<AtomicBool>>)>);
 
-impl EndFlags {
+impl SetFlags {
     pub(crate) fn add(&self, flag: &Arc<AtomicBool>) {
         let (is_raised, flags) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         flag.fetch_or(*is_raised, Ordering::SeqCst);
@@ -187,6 +190,7 @@ impl LossNotifier {
 
     pub(crate) fn request_release(&self) {
         log!(INFO, lock = self.state.name.clone(), fence = self.fence.0; "release requested");
+        self.state.release_request_flags.raise();
         self.state.is_release_requested.store(true, Ordering::Release);
         self.state.release_requested.notify_waiters();
     }

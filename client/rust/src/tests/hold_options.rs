@@ -103,6 +103,23 @@ async fn end_of_any_lock_fails_every_fence_of_its_set() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn release_request_for_any_lock_reaches_its_earlier_and_later_sets() {
+    let names = ["/ls/app/a", "/ls/app/b", "/ls/app/c"];
+    for requested in names {
+        let cell = Cell::new();
+        let lock = cell.client().locks(names).reentrant("job");
+        let earlier = lock.acquire().await.unwrap();
+        assert!(!earlier.is_release_requested());
+        cell.request_release(requested);
+        timeout(SECOND, earlier.release_requested()).await.unwrap();
+        let later = lock.acquire().await.unwrap();
+        for set in [earlier, later] {
+            assert!(set.is_release_requested() && set.is_stop_requested() && set.is_held(), "{requested}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_set_leaves_a_reentrant_lock_held_and_keeps_its_lock_delay() {
     let cell = Cell::new();
     let client = cell.client();
