@@ -29,7 +29,6 @@ pub use self::output::{print, print_stderr};
 pub use self::process::reexec::exit_with_sigint;
 #[cfg(target_os = "linux")]
 use self::process::{reexec, supervisor};
-pub use self::security::policy::check_single_principal;
 use self::security::{cert, policy, token};
 
 #[expect(missing_docs, reason = "a doc comment would override the help text on the arguments struct")]

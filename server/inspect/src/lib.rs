@@ -9,6 +9,7 @@ pub mod groups;
 pub mod health;
 pub mod history;
 pub mod json;
+pub mod principal;
 pub mod status;
 pub mod table;
 pub mod text;

@@ -18,7 +18,6 @@ use lockstep_wire::policy::{
 };
 use serde_json::json;
 
-pub use self::file::check_single_principal;
 use crate::connection::ClusterArgs;
 use crate::exit::exit_code;
 use crate::output::{escape, format_client, print, print_stderr};

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use lockstep_cli::check_single_principal;
+use lockstep_inspect::principal::check_single_principal;
 
 use super::{ConfigFile, InvalidKey};
 use crate::backup::url::ObjectUrl;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lockstep_client::internal::abbreviate;
 use lockstep_core::table::key_of;
+use lockstep_inspect::principal::check_single_principal;
 use lockstep_wire::Name;
 use lockstep_wire::limit::{POLICY_BYTES_MAX, PRINCIPAL_BYTES_MAX};
 use lockstep_wire::policy::{
@@ -121,24 +122,6 @@ pub(super) fn principal_name(name: &str) -> Result<String, String> {
     check_single_principal(&name)
         .map_err(|why| format!("invalid principal {:?}: {why}", abbreviate(&name)))?;
     Ok(name)
-}
-
-/// Checks that an entry of a list of principals can match a caller.
-///
-/// # Errors
-///
-/// Fails if the entry is itself a list, or has a name that no certificate can have.
-pub fn check_single_principal(entry: &str) -> Result<(), &'static str> {
-    let is_principal = |part: &str| ["cert:", "token:", "sha256:"].iter().any(|kind| part.starts_with(kind));
-    if entry.split([',', ';', ' ']).skip(1).any(is_principal) {
-        return Err(
-            "one string has several principals; quote each on its own, as in [\"cert:a\", \"cert:b\"]",
-        );
-    }
-    if entry.starts_with("cert:") && !entry.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err("a certificate's name has only visible ASCII characters, and no spaces");
-    }
-    Ok(())
 }
 
 fn add_principal(policy: &mut Policy, key: &Text, table: &PrincipalTable) -> Result<(), Located> {
