@@ -82,6 +82,14 @@ test("an intermediate CA is trusted, but not its root's other certificates", asy
   }
 });
 
+test("a chain that is too long for its CA is not retried", async (t) => {
+  issue("last", undefined, "basicConstraints=critical,CA:TRUE,pathlen:0");
+  issue("extra", "last", "basicConstraints=critical,CA:TRUE");
+  issue("extra-leaf", "extra", "subjectAltName=IP:127.0.0.1");
+  const { client } = await setUp(t, { LOCKSTEP_TLS_CA: path("last.crt") }, "extra");
+  await assert.rejects(client.get(NAME), { name: "PermissionDeniedError", message: /TLS failed/ });
+});
+
 test("a file above 4 MiB is refused", () => {
   const pair = { LOCKSTEP_TLS_CERT: path("root-leaf.crt"), LOCKSTEP_TLS_KEY: path("root-leaf.key") };
   for (const file of [write("large", "x".repeat(FILE_BYTES_MAX + 1)), "/dev/zero"]) {

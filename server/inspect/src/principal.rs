@@ -15,5 +15,8 @@ pub fn check_single_principal(entry: &str) -> Result<(), &'static str> {
     if entry.starts_with("cert:") && !entry.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err("a certificate's name has only visible ASCII characters, and no spaces");
     }
+    if entry.starts_with("cert:") && entry.contains('*') {
+        return Err("`*` is no wildcard here; list each certificate's name");
+    }
     Ok(())
 }

@@ -229,8 +229,11 @@ fn invalid<T>(key: impl Into<String>, reason: impl Into<String>) -> Result<T, In
 fn check(file: ConfigFile, local: LocalNode, nodes: Vec<NodeAddress>) -> Result<ServeConfig, InvalidKey> {
     let timing = check_timing(&file.timing)?;
     // There is no node to keep running, and the directory would be dangerous to delete.
-    if mistakes::has_tilde(&file.data) && !file.data.exists() {
-        return invalid("data", mistakes::TILDE);
+    if mistakes::is_unexpanded(&file.data) && !file.data.exists() {
+        return invalid("data", format!("{}; give the full path", mistakes::UNEXPANDED));
+    }
+    if file.data.as_os_str().is_empty() {
+        return invalid("data", "must be the path of a directory");
     }
     let mistakes = mistakes::find(&file);
     let own = &local.own;

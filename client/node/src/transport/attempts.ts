@@ -9,7 +9,7 @@ import { PlaintextError, Rejection } from "./response.js";
 
 const ATTEMPT_TIMEOUT_MS_MAX = 5_000;
 const TLS_PROTOCOL_ERROR = /^ERR_SSL_|^EPROTO$/;
-const TLS_VERIFY_ERROR = /CERT|^ERR_TLS_|^UNABLE_TO_/;
+const TLS_VERIFY_ERROR = /CERT|^ERR_TLS_|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|^PATH_LENGTH_EXCEEDED$/;
 /** A server sends `decrypt error` for a certificate's bad signature, and in TLS 1.2 `handshake failure` for a missing one. */
 const CERTIFICATE_ALERT = /alert .*(certificate|unknown ca|access denied|decrypt error|handshake failure)/;
 /** A node's client port closes the connection, or replies in its own protocol. */

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use lockstep_wire::{ClusterId, Epoch};
 
+use super::listing::CLAIM_SUFFIX;
 use super::store::{Store, StoreError};
 use super::url::ObjectUrl;
 
@@ -27,7 +28,7 @@ pub(crate) async fn list(
     let objects = store.list(&prefix.join(&directory)).await?;
     let claims = objects.into_iter().filter_map(|object| {
         let (_, name) = object.url.key.strip_prefix(&prefix.key)?.split_once('/')?;
-        let epoch = Epoch(name.strip_prefix("epoch-")?.strip_suffix(".claimed")?.parse().ok()?);
+        let epoch = Epoch(name.strip_prefix("epoch-")?.strip_suffix(CLAIM_SUFFIX)?.parse().ok()?);
         let age = (UNIX_EPOCH + Duration::from_millis(object.uploaded_ms)).elapsed().unwrap_or_default();
         Some(EpochClaim { epoch, url: object.url, age: Duration::from_secs(age.as_secs()) })
     });
@@ -44,5 +45,7 @@ pub(crate) async fn create(
     // The listing fails for a missing backup directory, which the write would create.
     list(store, prefix, Some(cluster)).await?;
     let id = lockstep_node::random().map_err(|error| StoreError::other(error.to_string()))?;
-    store.create_new(&prefix.join(&format!("{cluster}/epoch-{epoch}.claimed")), format!("{id:016x}\n")).await
+    store
+        .create_new(&prefix.join(&format!("{cluster}/epoch-{epoch}{CLAIM_SUFFIX}")), format!("{id:016x}\n"))
+        .await
 }

@@ -49,6 +49,10 @@ impl Entry {
     }
 }
 
+/// Ends the name of an epoch claim.
+#[cfg(target_os = "linux")]
+pub(super) const CLAIM_SUFFIX: &str = ".claimed";
+
 /// A complete backup in a store.
 pub(crate) struct Backup {
     pub(crate) url: ObjectUrl,
@@ -104,11 +108,12 @@ pub(crate) async fn identify(store: &dyn Store, objects: &[Object]) -> Result<Ve
     Ok(backups)
 }
 
-/// Returns the objects that are not among `backups`, except for empty ones such as markers.
+/// Returns the objects that are not among `backups`, except for epoch claims, and empty ones such as markers.
 #[cfg(target_os = "linux")]
 pub(crate) fn unrecognized<'a>(objects: &'a [Object], backups: &[Backup]) -> Vec<&'a ObjectUrl> {
     let known: BTreeSet<&String> = backups.iter().map(|backup| &backup.url.key).collect();
-    objects.iter().filter(|it| it.bytes > 0 && !known.contains(&it.url.key)).map(|it| &it.url).collect()
+    let others = objects.iter().filter(|it| it.bytes > 0 && !it.url.key.ends_with(CLAIM_SUFFIX));
+    others.filter(|it| !known.contains(&it.url.key)).map(|it| &it.url).collect()
 }
 
 /// Reads an object's header and footer.

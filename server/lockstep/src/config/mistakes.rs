@@ -9,18 +9,19 @@ use lockstep_inspect::principal::check_single_principal;
 use super::{ConfigFile, InvalidKey};
 use crate::backup::url::ObjectUrl;
 
-pub(super) const TILDE: &str =
-    "only a shell expands `~`, so this names a directory called `~`; give the full path";
+pub(super) const UNEXPANDED: &str = "only a shell expands `~` and `$`";
 
-pub(super) fn has_tilde(path: &Path) -> bool {
-    path.as_os_str().as_encoded_bytes().starts_with(b"~")
+pub(super) fn is_unexpanded(path: &Path) -> bool {
+    matches!(path.as_os_str().as_encoded_bytes(), [b'~' | b'$', ..])
 }
 
 pub(super) fn find(file: &ConfigFile) -> Vec<InvalidKey> {
     let mut mistakes = Vec::new();
     let mut add = |key: &str, reason: &str| mistakes.push((key.to_owned(), reason.to_owned()));
-    if has_tilde(&file.data) {
-        add("data", TILDE);
+    if is_unexpanded(&file.data) {
+        let actual = resolve(&file.data).display().to_string();
+        let advice = "give that path, or stop the node, move that directory, and give its new path";
+        add("data", &format!("{UNEXPANDED}, so the node's directory is {actual}; {advice}"));
     }
     for reason in file.admins.iter().filter_map(|admin| check_single_principal(admin).err()) {
         add("admins", reason);

@@ -44,6 +44,8 @@ fn errors_name_the_invalid_key() {
         ("[cluster]", "cell_memory_mib = 0\n[cluster]", "`cell_memory_mib`"),
         ("[cluster]", "io = \"kqueue\"\n[cluster]", "`io`"),
         ("[cluster]", "admins = [\"ops\"]\n[cluster]", "`admins`"),
+        ("/var/lib/lockstep", "$HOME/lockstep", "`data`"),
+        ("/var/lib/lockstep", "", "`data`"),
         ("[cluster]", "cells = 8\n[cluster]", "`cells`"),
         ("[cluster]", "routes = [{ namespace = \"pay\", cell = 1 }]\n[cluster]", "`routes`"),
         ("127.0.0.2:7500", "127.0.0.2:7400", "`cluster.members`"),

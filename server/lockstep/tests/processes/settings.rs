@@ -62,6 +62,7 @@ fn tilde_creates_no_directory_but_an_existing_one_keeps_working() {
 
     fs::create_dir(cli.path("~")).unwrap();
     fs::rename(fleet.data(1), cli.path("~/data")).unwrap();
+    cli.fails(&check(&fleet), 78, &format!("is {}; give that path", cli.path("~/data").display()));
     fleet.start_nodes(&[1]);
     cli.eventually("lock /ls/demo/job -- true", 0, "");
 }

@@ -97,9 +97,20 @@ def test_files_are_bounded_when_they_are_read_again(deployment: Deployment, run:
         finish(run(["ln", "-sf", large, link], ttl=30, **{variable: link}), 0, message)
 
 
-def test_ca_can_be_a_pipe(deployment: Deployment, run: Run, tmp_path: Path) -> None:
-    pipe = tmp_path / "ca"
-    os.mkfifo(pipe)
-    # The pipe serves the acquire, and the command replaces it with a file for the release.
-    threading.Thread(target=pipe.write_text, args=[deployment.ca.read_text()], daemon=True).start()
-    finish(run(["ln", "-sf", deployment.ca, pipe], TLS_CA=pipe), 0)
+@pytest.mark.parametrize("files", [{"TLS_CERT": ["crt"], "TLS_KEY": ["key"]}, {"TLS_CERT": ["crt", "key"]}])
+def test_tls_files_can_be_pipes(deployment: Deployment, run: Run, tmp_path: Path, files: dict[str, list[str]]) -> None:
+    def pipe(name: str, *sources: Path) -> Path:
+        os.mkfifo(tmp_path / name)
+        text = "".join(source.read_text() for source in sources)
+        threading.Thread(target=(tmp_path / name).write_text, args=[text], daemon=True).start()
+        return tmp_path / name
+
+    pipes = {key: pipe(key, *(deployment.ca.with_name(f"shop.{it}") for it in kinds)) for key, kinds in files.items()}
+    process = run("sleep 6", PROXY=deployment.proxies[1], TOKEN_FILE="", TLS_CA=pipe("ca", deployment.ca), **pipes)
+    assert process.communicate(timeout=30) == ("", "")
+    assert process.returncode == 0
+
+
+def test_bundle_without_a_line_break_is_named(deployment: Deployment, run: Run, tmp_path: Path) -> None:
+    (tmp_path / "bundle").write_text(deployment.ca.read_text().strip() * 2)
+    finish(run("true", TLS_CA=tmp_path / "bundle"), 77, "lacks a line break")

@@ -303,6 +303,7 @@ mod tests {
             ("token:ci", "ci", "line 1: invalid principal"),
             ("cert:ops", "cert:ops, cert:bob", "line 4: invalid principal"),
             ("cert:ops", "cert:ops,cert:bob", "line 4: invalid principal"),
+            ("cert:ops", "cert:*", "line 4: invalid principal"),
             ("cert:ops", "cert: ops", "line 4: invalid principal"),
             ("\"HASH\"", "", "line 1: `tokens` is required"),
             ("HASH", "sha256:12", "line 2: expected a token's hash"),

@@ -9,7 +9,7 @@ use lockstep_wire::limit::LEASE_MS_MAX;
 
 use crate::backup::contents::EpochRank;
 use crate::backup::listing::{Backup, identify, unrecognized};
-use crate::backup::open_store;
+use crate::backup::open_patient_store;
 use crate::backup::series::prefix_of;
 use crate::backup::url::ObjectUrl;
 use crate::command::failure::Failure;
@@ -33,7 +33,7 @@ pub(super) struct Resolved {
 /// Replaces a prefix with the backups that it stands for, and names the skipped files that may have newer
 /// state.
 pub(super) async fn resolve(url: ObjectUrl) -> Result<Resolved, Failure> {
-    let store = open_store(&url)?;
+    let store = open_patient_store(&url)?;
     // `backup.url` names a prefix with or without the final slash.
     if !url.is_prefix() && store.exists(&url).await? {
         return Ok(Resolved { chosen: vec![url], siblings: Vec::new(), prefixes: Vec::new() });

@@ -9,21 +9,28 @@ use crate::support::cluster::{Cluster, free_port};
 use crate::support::directory;
 
 #[test]
-fn save_outlasts_an_outage() {
+fn save_and_restore_outlast_an_outage() {
     let files = directory();
     let address = free_port();
     let _store = s3::start(files.path(), address, &[]);
     let (relay, faults) = relay::start(address);
-    let cluster = Cluster::start(1);
+    let mut cluster = Cluster::start(1);
     let operator = Operator::new(&cluster, &format!("http://{relay}"));
 
     faults.answer(Answer { request: "/bank", status: 503, times: usize::MAX, is_executed: false });
     // The checks that list a prefix have a short deadline, and must learn the cause.
     operator.expect("snapshot list s3://bank/prod/", 70, "503");
-    let saving = operator.spawn("snapshot save s3://bank/prod/");
-    std::thread::sleep(Duration::from_secs(10));
-    faults.answers.lock().unwrap().clear();
-    super::expect_exit(saving, 0, "saved");
+    let outlast = |line: &str, text| {
+        faults.answer(Answer { request: "/bank", status: 503, times: usize::MAX, is_executed: false });
+        let command = operator.spawn(line);
+        std::thread::sleep(Duration::from_secs(8));
+        faults.answers.lock().unwrap().clear();
+        super::expect_exit(command, 0, text);
+    };
+    outlast("snapshot save s3://bank/prod/", "saved");
+    cluster.wipe();
+    let config = cluster.nodes[0].config.display();
+    outlast(&format!("restore --config {config} --grace 0s --epoch 1 s3://bank/prod/"), "restored");
 }
 
 #[test]
