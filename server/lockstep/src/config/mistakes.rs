@@ -19,7 +19,7 @@ pub(super) fn find(file: &ConfigFile) -> Vec<InvalidKey> {
     let mut mistakes = Vec::new();
     let mut add = |key: &str, reason: &str| mistakes.push((key.to_owned(), reason.to_owned()));
     if is_unexpanded(&file.data) {
-        let actual = resolve(&file.data).display().to_string();
+        let actual = resolve(&file.data).components().as_path().display().to_string();
         let advice = "give that path, or stop the node, move that directory, and give its new path";
         add("data", &format!("{UNEXPANDED}, so the node's directory is {actual}; {advice}"));
     }
