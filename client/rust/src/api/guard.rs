@@ -5,7 +5,6 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -39,8 +38,8 @@ struct Shared {
     /// Ends the handle's validity, even if the locks are still held.
     invalidated: Shutdown,
     supervisor: OnceLock<Supervisor>,
-    /// Whether a method has failed because a lock was no longer held.
-    has_reported_loss: AtomicBool,
+    /// The index of the lock whose loss first made a method fail.
+    reported_loss: OnceLock<usize>,
 }
 
 /// The signals of the election or worker that runs the work, and releases the locks when it has returned.
@@ -301,15 +300,15 @@ impl LockHandle {
     }
 
     pub(crate) fn has_reported_loss(&self) -> bool {
-        self.0.has_reported_loss.load(Ordering::Acquire)
+        self.0.reported_loss.get().is_some()
     }
 
     fn ensure_held(&self) -> Result<(), Error> {
-        if self.is_held() {
+        if !self.has_reported_loss() && self.is_held() {
             return Ok(());
         }
-        self.0.has_reported_loss.store(true, Ordering::Release);
-        let lost = self.0.holds.iter().find(|hold| !hold.is_held()).unwrap_or(&self.0.holds[0]);
+        let find = || self.0.holds.iter().position(|hold| !hold.is_held()).unwrap_or(0);
+        let lost = &self.0.holds[*self.0.reported_loss.get_or_init(find)];
         Err(Error::NotHeld { name: lost.name().to_owned() })
     }
 
