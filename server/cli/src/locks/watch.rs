@@ -32,7 +32,8 @@ pub struct WatchArgs {
     path: String,
     /// Print one JSON object per line (64-bit integers as strings).
     ///
-    /// Changes that arrive together share a `revision`: the one reached after applying all of them.
+    /// `session` and `acquire_id` identify a hold. Changes that arrive together share a `revision`: the one
+    /// reached after applying all of them.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -200,6 +201,7 @@ fn holding_json(holding: &HoldInfo) -> Value {
         "name": holding.name,
         "client_id": holding.client_id,
         "session": holding.session.to_string(),
+        "acquire_id": holding.acquire_id.to_string(),
         "lease": holding.acquire_id == RequestId::LEASE,
         "mode": holding.mode.name(),
         "permits": holding.mode.permits(),
@@ -217,6 +219,7 @@ fn as_json(change: &Change, revision: Revision) -> Value {
             let event = json!({
                 "name": name,
                 "session": session.to_string(),
+                "acquire_id": acquire_id.to_string(),
                 "lease": *acquire_id == RequestId::LEASE,
                 "token": token.to_string(),
                 "reason": reason.name(),
@@ -259,6 +262,7 @@ mod tests {
         assert_eq!(held["held"]["permits"], 5);
         for event in [&held["held"], &ended["ended"]] {
             assert_eq!(event["session"], "1:2");
+            assert_eq!(event["acquire_id"], acquire_id.to_string());
             assert_eq!(event["revision"], "9");
         }
     }
