@@ -1,4 +1,4 @@
-//! The memory that a node needs in the worst case (`docs/ops/requirements.md`). The Helm chart has the same
+//! The memory that a node needs in the worst case (`docs/ops/capacity.md`). The Helm chart has the same
 //! formula.
 
 /// An allowance for the kernel, its socket buffers and system services.

@@ -1,5 +1,5 @@
 //! Chooses the cells' memory quota, so that a node refuses requests before the kernel kills it
-//! (`docs/ops/requirements.md`).
+//! (`docs/ops/capacity.md`).
 
 use std::fmt;
 use std::path::Path;
