@@ -28,14 +28,14 @@ use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::{Event as ServerEvent, Reply};
 use lockstep_wire::request::{Request, kind};
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, NodeId, Status, mutant};
+use lockstep_wire::{CellId, CellSet, ClusterId, Correlation, DecodeError, NodeId, Status, mutant};
 
 pub use self::address_book::{AddressBook, ForeignNode};
 pub use self::dialer::Target;
 use self::dialer::{Dialer, DialerEvent};
 use self::handshake::HELLO_CORRELATION;
 pub use self::handshake::describe_rejection;
-pub use self::history::truncate_utf8;
+pub use self::history::{Obstacle, truncate_utf8};
 pub use self::known_cell::KnownCell;
 use self::silence::Silence;
 use crate::collections::IdMap;
@@ -92,6 +92,13 @@ pub enum Incoming<'f> {
     Event(ServerEvent<'f>),
     /// The link consumed the frame.
     Handled,
+}
+
+/// Why a frame ends its connection.
+#[derive(Debug)]
+enum BadFrame {
+    Undecodable(DecodeError),
+    Other(String),
 }
 
 /// Buffers a partial frame. It is separate from the link, so that a reply does not borrow the link.
@@ -207,10 +214,14 @@ impl<T> Link<T> {
                 }
                 return None;
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(BadFrame::Other(error.to_string())),
         };
-        Some(result.unwrap_or_else(|reason| {
-            self.fail_over(&reason, now);
+        Some(result.unwrap_or_else(|error| {
+            match error {
+                BadFrame::Undecodable(error) => self.dialer.on_undecodable(connection, &error, now),
+                BadFrame::Other(reason) => self.dialer.fail_over(&reason, now),
+            }
+            self.handle_dialer_events();
             Incoming::Handled
         }))
     }
@@ -347,9 +358,9 @@ impl<T> Link<T> {
         self.dialer.last_error()
     }
 
-    /// Returns whether one of the failures in [`Link::last_error`] is [`Status::NoData`].
-    pub fn has_found_empty_node(&self) -> bool {
-        self.dialer.has_found_empty_node()
+    /// Returns whether one of the failures in [`Link::last_error`] is due to `obstacle`.
+    pub fn has_found(&self, obstacle: Obstacle) -> bool {
+        self.dialer.has_found(obstacle)
     }
 
     /// Returns the cluster id, which is zero until it is configured or learned.
@@ -475,10 +486,10 @@ impl<T> Link<T> {
     }
 
     /// Returns an error if the connection must be replaced, as after a protocol violation.
-    fn on_frame<'f>(&mut self, frame: &Frame<'f>, now: Time) -> Result<Incoming<'f>, String> {
+    fn on_frame<'f>(&mut self, frame: &Frame<'f>, now: Time) -> Result<Incoming<'f>, BadFrame> {
         let Header { kind, cell, correlation } = frame.header;
         if kind == kind::HELLO | kind::REPLY {
-            let reply = HelloReply::decode(frame.body).map_err(|error| error.to_string())?;
+            let reply = HelloReply::decode(frame.body).map_err(BadFrame::Undecodable)?;
             // An election would have ended by then.
             let is_late = |it: &Silence| now.ms_since(it.since) >= self.dialer.pacing.silence_ms / 2;
             if self.dialer.target == Target::AnyMember
@@ -490,11 +501,11 @@ impl<T> Link<T> {
             self.on_ping_reply(Silence::on_member_reply, now);
             return Ok(Incoming::Handled);
         } else if cell != self.dialer.handshake.cell {
-            return Err("received a frame for another cell".to_owned());
+            return Err(BadFrame::Other("received a frame for another cell".to_owned()));
         } else if kind == kind::EVENT {
-            return Ok(self.on_event(ServerEvent::decode(frame).map_err(|error| error.to_string())?, now));
+            return Ok(self.on_event(ServerEvent::decode(frame).map_err(BadFrame::Undecodable)?, now));
         }
-        let reply = Reply::decode(frame).map_err(|error| error.to_string())?;
+        let reply = Reply::decode(frame).map_err(BadFrame::Undecodable)?;
         if kind == kind::OPEN_STREAM | kind::REPLY {
             // A leader that has stepped down resets the stream next.
             let is_cut_off = reply.status() == Status::NoQuorum;
@@ -507,13 +518,13 @@ impl<T> Link<T> {
         }
         let Some(pending) = self.in_flight.get_mut(&correlation) else { return Ok(Incoming::Handled) };
         if kind != pending.kind | kind::REPLY && kind != kind::PROXIED | kind::REPLY {
-            return Err("reply kind does not match the request".to_owned());
+            return Err(BadFrame::Other("reply kind does not match the request".to_owned()));
         }
         self.unanswered -= usize::from(!pending.is_answered);
         pending.is_answered = true;
         // The owner resends its requests on the next connection, which presents the new token.
         if reply.status() == Status::Denied && self.connection_with_current_token().is_none() {
-            return Err("the previous token was denied".to_owned());
+            return Err(BadFrame::Other("the previous token was denied".to_owned()));
         }
         Ok(Incoming::Reply(correlation, reply))
     }

@@ -22,7 +22,7 @@ use self::state::Session;
 use super::collections::{IdMap, SortedSet};
 use super::config::ClientConfig;
 use super::lease::Leases;
-use super::link::{Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target, should_log_retry};
+use super::link::{Incoming, KnownCell, Link, LinkEvent, Obstacle, ReadBuffer, Target, should_log_retry};
 use super::outcome::{Action, CallId, ConnectionId, Event, SessionKey};
 use super::query::Query;
 use super::retry::{Effect, RetryCounts};
@@ -241,9 +241,9 @@ impl ClientCore {
         self.link.last_error()
     }
 
-    /// See [`Link::has_found_empty_node`].
-    pub fn has_found_empty_node(&self) -> bool {
-        self.link.has_found_empty_node()
+    /// See [`Link::has_found`].
+    pub fn has_found(&self, obstacle: Obstacle) -> bool {
+        self.link.has_found(obstacle)
     }
 
     /// Returns whether a keep-alive was denied since the last call. The driver should then reload the token.

@@ -318,7 +318,7 @@ impl Driver {
             Command::Watch(id, command) => self.watches.on_command(id, command, &mut self.core, now),
             Command::LastError { reply } => drop(reply.send(Ok(self.core.last_error()))),
             #[cfg(feature = "admin")]
-            Command::HasFoundEmptyNode { reply } => drop(reply.send(Ok(self.core.has_found_empty_node()))),
+            Command::HasFound { obstacle, reply } => drop(reply.send(Ok(self.core.has_found(obstacle)))),
             Command::AwaitDisconnect { reply } => self.disconnected = Some(reply),
             Command::TakeConnection { reply } => drop(reply.send(Ok(self.take_connection(now)))),
             Command::UseConnection(spare) => self.spare = Some(spare),

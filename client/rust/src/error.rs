@@ -169,6 +169,15 @@ pub enum Error {
         /// The latest failure at each endpoint.
         last_error: String,
     },
+    /// Like [`Error::Unavailable`], for a status query whose reply cannot be decoded.
+    #[error("{operation}: {last_error}")]
+    #[doc(hidden)]
+    Undecodable {
+        /// The attempted operation.
+        operation: String,
+        /// The latest failure at each endpoint.
+        last_error: String,
+    },
     /// This client has too many pending calls.
     #[error("{operation}: too many pending calls in this client; not executed, retry after some complete")]
     Backlog {
@@ -377,6 +386,7 @@ impl Error {
             Error::Busy { .. } | Error::OwnerWaiting { .. } | Error::TimedOut { .. } => ErrorKind::Busy,
             Error::Unavailable { .. }
             | Error::NoData { .. }
+            | Error::Undecodable { .. }
             | Error::NoSpace { .. }
             | Error::Backlog { .. }
             | Error::Moved { .. } => ErrorKind::Unavailable,

@@ -45,6 +45,7 @@ pub fn exit_code(error: &Error) -> u8 {
         Error::Rejected { status: Status::Denied | Status::Unauthenticated, .. } => DENIED,
         Error::Unavailable { .. }
         | Error::NoData { .. }
+        | Error::Undecodable { .. }
         | Error::SessionEnded { reason: LossReason::Unconfirmed, .. } => NO_CLUSTER,
         // Never `LOST`: a waiter holds no lock, and no command ran.
         _ => FAILED,

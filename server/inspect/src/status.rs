@@ -388,10 +388,28 @@ fn outage_reason(members: &StatusReplies) -> Option<String> {
     Some(reason)
 }
 
+/// Returns whether a node has refused the caller's credentials or quota. That says nothing of its health.
+pub(crate) fn is_refusal(error: &Error) -> bool {
+    matches!(error, Error::Rejected { status: Status::Unauthenticated | Status::QuotaExceeded, .. })
+}
+
+/// Briefly queries a cell's members, and returns a refusal of the caller unless the leader accepts it. A
+/// client retries through refusals, so they look like an outage.
+pub async fn find_refusal(cluster: &Cluster, cell: CellId) -> Option<Error> {
+    let quick = cluster.with_timeout(cluster.timeout.min(SHORT_TIMEOUT));
+    let members = query_until(&quick, cell, |members| leader(members).is_some()).await;
+    if leader(&members).is_some() {
+        return None;
+    }
+    members.into_values().filter_map(Result::err).find(is_refusal)
+}
+
 /// Returns the cause of a failed query without its context.
 pub fn error_cause(error: &Error) -> String {
     match error {
-        Error::Unavailable { last_error, .. } | Error::NoData { last_error, .. } => last_error.clone(),
+        Error::Unavailable { last_error, .. }
+        | Error::NoData { last_error, .. }
+        | Error::Undecodable { last_error, .. } => last_error.clone(),
         other => other.to_string(),
     }
 }

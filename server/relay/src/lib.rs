@@ -20,7 +20,9 @@ mod watch;
 
 use std::collections::VecDeque;
 
-use lockstep_client_core::link::{AddressBook, Incoming, KnownCell, Link, LinkEvent, ReadBuffer, Target};
+use lockstep_client_core::link::{
+    AddressBook, Incoming, KnownCell, Link, LinkEvent, Obstacle, ReadBuffer, Target,
+};
 use lockstep_client_core::retry::{Attempts, Sender};
 use lockstep_client_core::{
     Action, CallId, ClientConfig, ConnectionId, IdMap, LazyTimers, ProxiedCaller, Routes, SessionInfo, Time,
@@ -383,7 +385,7 @@ impl Relay {
         let connected =
             self.cells.iter().filter(|links| links.uplinks.iter().all(|uplink| uplink.link.is_responsive()));
         let cells_connected = connected.fold(0, |count, _| count + 1);
-        let is_waiting_for_init = self.cells.is_empty() && self.discovery.has_found_empty_node();
+        let is_waiting_for_init = self.cells.is_empty() && self.discovery.has_found(Obstacle::NoData);
         Stats { is_ready: cells_connected > 0, is_waiting_for_init, cells_connected, ..self.stats }
     }
 

@@ -29,14 +29,14 @@ use lockstep_wire::hello::Endpoint;
 use lockstep_wire::limit::TTL_MS_MAX;
 use lockstep_wire::policy::BearerToken;
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellSet, Correlation, Lineage, NodeId, Rows, Status, Term, mutant};
+use lockstep_wire::{CellSet, Correlation, DecodeError, Lineage, NodeId, Rows, Status, Term, mutant};
 
 use super::address_book::AddressBook;
 use super::attempts::{Attempt, OpenAttempts, Stage};
 use super::budget::Budget;
 use super::candidates::Candidates;
 use super::handshake::Handshake;
-use super::history::History;
+use super::history::{History, Obstacle, describe_undecodable};
 use super::known_cell::KnownCell;
 use super::pacing::Pacing;
 use super::silence::Doubt;
@@ -340,6 +340,20 @@ impl Dialer {
         }
     }
 
+    /// Closes a connection that has delivered an undecodable frame.
+    pub(super) fn on_undecodable(&mut self, connection: ConnectionId, error: &DecodeError, now: Time) {
+        let reason = describe_undecodable(error);
+        if let Some(attempt) = self.attempts.get_mut(connection) {
+            let address = attempt.address.clone();
+            self.on_attempt_failed(connection, &reason, now);
+            self.history.record_obstacle(&address, Obstacle::Undecodable);
+        } else if let Some(member) = &self.member {
+            let address = member.address.clone();
+            self.fail_over(&reason, now);
+            self.history.record_obstacle(&address, Obstacle::Undecodable);
+        }
+    }
+
     /// Closes all connections without recording a failure.
     pub(super) fn close(&mut self) {
         self.attempts.close_if(|_| true);
@@ -380,8 +394,8 @@ impl Dialer {
         self.history.describe(self.candidates.home.as_deref(), open)
     }
 
-    pub(super) fn has_found_empty_node(&self) -> bool {
-        self.history.has_found_empty_node()
+    pub(super) fn has_found(&self, obstacle: Obstacle) -> bool {
+        self.history.has_found(obstacle)
     }
 
     pub(super) fn is_current(&self, connection: ConnectionId) -> bool {

@@ -2,18 +2,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lockstep_wire::{ClusterId, NodeId, Status};
+use lockstep_wire::{ClusterId, DecodeError, NodeId};
 
 /// Maximum length of the error description.
 const ERROR_BYTES_MAX: usize = 600;
+
+/// Why a running node cannot serve a link. It tells such a node from one that is down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The node has rejected the Hello with [`Status::NoData`](lockstep_wire::Status::NoData).
+    NoData,
+    /// The node has sent an intact frame that this build cannot decode.
+    Undecodable,
+}
 
 /// A failure at one address.
 #[derive(Debug)]
 struct AddressError {
     address: String,
     reason: String,
-    /// Set if the node has rejected the Hello.
-    status: Option<Status>,
+    obstacle: Option<Obstacle>,
 }
 
 #[derive(Debug, Default)]
@@ -30,19 +38,19 @@ pub(super) struct History {
 impl History {
     pub(super) fn record_error(&mut self, address: &str, reason: &str) {
         self.errors.retain(|error| error.address != address);
-        self.errors
-            .insert(0, AddressError { address: address.to_owned(), reason: reason.to_owned(), status: None });
+        let error = AddressError { address: address.to_owned(), reason: reason.to_owned(), obstacle: None };
+        self.errors.insert(0, error);
     }
 
-    /// Adds the status of a rejected Hello to the latest error at `address`.
-    pub(super) fn record_status(&mut self, address: &str, status: Status) {
+    /// Classifies the latest error at `address`.
+    pub(super) fn record_obstacle(&mut self, address: &str, obstacle: Obstacle) {
         if let Some(error) = self.errors.iter_mut().find(|error| error.address == address) {
-            error.status = Some(status);
+            error.obstacle = Some(obstacle);
         }
     }
 
-    pub(super) fn has_found_empty_node(&self) -> bool {
-        self.errors.iter().any(|error| error.status == Some(Status::NoData))
+    pub(super) fn has_found(&self, obstacle: Obstacle) -> bool {
+        self.errors.iter().any(|error| error.obstacle == Some(obstacle))
     }
 
     pub(super) fn clear_errors(&mut self) {
@@ -114,6 +122,11 @@ impl History {
             foreign[0].0
         })
     }
+}
+
+/// Describes an [`Obstacle::Undecodable`].
+pub(super) fn describe_undecodable(error: &DecodeError) -> String {
+    format!("cannot decode the reply, which may come from another version of Lockstep ({error})")
 }
 
 /// Truncates `text` to at most `bytes_max` bytes at a character boundary.

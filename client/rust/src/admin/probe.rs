@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use lockstep_client_core::link::Obstacle;
 use lockstep_client_core::{
     ChunkInfo, ClientConfig, MembersInfo, MembershipChange, NodeInfo, Outcome, Query, StatusInfo,
 };
@@ -39,12 +40,18 @@ pub async fn status_of(
     }
 }
 
-/// Turns [`Error::Unavailable`] into [`Error::NoData`] if one of the drivers has found an empty node.
+/// Refines [`Error::Unavailable`] if one of the drivers has found a running node that could not serve it.
 async fn classify_timeout(error: Error, drivers: &[Handle]) -> Error {
     let Error::Unavailable { operation, last_error } = error else { return error };
-    for driver in drivers {
-        if driver.request(&operation, |reply| Command::HasFoundEmptyNode { reply }).await == Ok(true) {
-            return Error::NoData { operation, last_error };
+    // A node whose reply cannot be decoded may have the data that an empty one lacks.
+    for obstacle in [Obstacle::Undecodable, Obstacle::NoData] {
+        for driver in drivers {
+            if driver.request(&operation, |reply| Command::HasFound { obstacle, reply }).await == Ok(true) {
+                return match obstacle {
+                    Obstacle::Undecodable => Error::Undecodable { operation, last_error },
+                    Obstacle::NoData => Error::NoData { operation, last_error },
+                };
+            }
         }
     }
     Error::Unavailable { operation, last_error }

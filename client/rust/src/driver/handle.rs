@@ -118,7 +118,8 @@ pub(crate) enum Command {
         reply: ReplySender<String>,
     },
     #[cfg(feature = "admin")]
-    HasFoundEmptyNode {
+    HasFound {
+        obstacle: lockstep_client_core::link::Obstacle,
         reply: ReplySender<bool>,
     },
     /// Drops `reply` when a connection or an attempt next ends.

@@ -1,6 +1,6 @@
 //! Tests for health evaluation and output.
 
-use lockstep_wire::{LogIndex, ReplicaRole};
+use lockstep_wire::{LogIndex, ReplicaRole, Status};
 
 use super::*;
 
@@ -46,12 +46,23 @@ fn healthy_except(node: u16, change: impl Fn(&mut StatusInfo)) -> StatusReplies 
     members
 }
 
+/// Returns the output, after checking and removing the section of the manual that ends each finding.
+#[track_caller]
+fn describe(health: &Health) -> String {
+    let text = health.describe();
+    let (summary, findings) = text.split_once('\n').unwrap_or((&text, ""));
+    let findings = findings.lines().zip(&health.findings).map(|(line, finding)| {
+        line.strip_suffix(&format!(". See {}", finding.kind.section())).expect("the line names a section")
+    });
+    Vec::from_iter([summary].into_iter().chain(findings)).join("\n")
+}
+
 /// Evaluates one cell, checks the exit code and returns the output.
 #[track_caller]
 fn report(members: StatusReplies, code: u8) -> String {
     let health = evaluate(&[(CellId(0), members)]);
     assert_eq!(health.state().exit_code(), code, "{}", health.describe());
-    health.describe()
+    describe(&health)
 }
 
 #[test]
@@ -66,11 +77,55 @@ fn unreachable_member_puts_quorum_at_risk() {
     let mut members = healthy_except(1, |leader| leader.members[2].is_reachable = false);
     members.insert("n3:1".to_owned(), no_response());
     let expected = "degraded: 1 cell available; quorum at risk, member unreachable\n\
-     cell 0: 2 of 3 voters are healthy; one more failure loses quorum\n\
-     cell 0: node 3 is not responding at n3:1 and is unreachable from the leader";
+     cell 0: 2 of 3 voters are healthy; one more failure loses quorum, so stop no other node\n\
+     cell 0: node 3 is not responding at n3:1 and is unreachable from the leader; start it, or repair its network";
     assert_eq!(report(members.clone(), 1), expected);
     let both = evaluate(&[(CellId(0), members.clone()), (CellId(1), members)]).describe();
     assert!(both.contains("\ncells 0 and 1: node 3 is not responding"), "findings should be merged: {both}");
+}
+
+#[test]
+fn stopped_node_is_listed_as_down_but_a_blocked_one_is_not() {
+    for is_reachable in [false, true] {
+        let mut members = healthy_except(1, |leader| leader.members[2].is_reachable = is_reachable);
+        members.insert("n3:1".to_owned(), no_response());
+        let json = evaluate(&[(CellId(0), members)]).as_json();
+        assert_eq!(json["silent_nodes"], json!([{ "node": 3, "address": "n3:1", "down": !is_reachable }]));
+        let last = json["findings"].as_array().unwrap().last().unwrap();
+        assert_eq!(last["see"], "\"A node is unreachable or rejected\" in docs/ops/runbook.md");
+    }
+}
+
+#[test]
+fn running_nodes_that_cannot_be_read_are_not_an_outage() {
+    let operation = String::new;
+    let refusal = |status| Error::Rejected { operation: operation(), status, detail: "cause".to_owned() };
+    for (error, kind) in [
+        (refusal(Status::Unauthenticated), "caller refused"),
+        (refusal(Status::QuotaExceeded), "caller refused"),
+        (
+            Error::Undecodable { operation: operation(), last_error: "cause".to_owned() },
+            "reply not understood",
+        ),
+    ] {
+        for nodes in [&[1][..], &[3], &[1, 2], &[1, 2, 3]] {
+            let mut members = healthy();
+            members.extend(nodes.iter().map(|node| (format!("n{node}:1"), Err(error.clone()))));
+            let text = report(members, 3);
+            assert!(text.starts_with(&format!("unknown: {kind}\n")) && text.contains("cause"), "{text}");
+        }
+    }
+}
+
+#[test]
+fn refusal_does_not_hide_a_stopped_majority() {
+    let detail = "cause".to_owned();
+    let refusal = Error::Rejected { operation: String::new(), status: Status::QuotaExceeded, detail };
+    let follower = StatusInfo { members: (1..=5).map(member).collect(), ..status(2, ReplicaRole::Follower) };
+    let mut members: StatusReplies = (1..=5).map(|node| (format!("n{node}:1"), no_response())).collect();
+    members.extend([("n2:1".to_owned(), Ok(follower)), ("n3:1".to_owned(), Err(refusal))]);
+    let text = report(members, 2);
+    assert!(text.contains("caller refused") && !text.contains("node 3 is not responding"), "{text}");
 }
 
 #[test]
@@ -223,7 +278,7 @@ fn restored_cell_reports_remaining_grace_period() {
         evaluate(&[(CellId(0), restored(41_200)), (CellId(1), restored(39_000)), (CellId(2), healthy())]);
     let expected = "unavailable: 2 of 3 cells; grace period\n\
      cells 0 and 1: post-restore grace period: 42s left by default; `lockstep status` shows each namespace";
-    assert_eq!(health.describe(), expected);
+    assert_eq!(describe(&health), expected);
     assert_eq!(health.state(), HealthState::Unavailable);
 }
 
@@ -282,8 +337,8 @@ fn joining_node_suggests_members_add() {
 #[test]
 fn unreachable_cluster_is_unavailable() {
     let health = Health::unreachable(&["n1:1".to_owned(), "n2:1".to_owned()], &no_response().unwrap_err());
-    let expected = "unavailable: no response\nno response from n1:1, n2:1 (refused)";
-    assert_eq!(health.describe(), expected);
+    let expected = "unavailable: no response\nno response from n1:1, n2:1 (refused); check the endpoints, and start or reconnect the nodes";
+    assert_eq!(describe(&health), expected);
     assert_eq!(health.state().exit_code(), 2);
     assert!(report(StatusReplies::new(), 2).contains("no member responded in time"));
 }
@@ -374,9 +429,8 @@ fn slow_disks_are_named_when_they_prevent_an_election() {
 fn group_that_is_down_is_named() {
     let down = || (4..=6).map(|node| (format!("n{node}:1"), no_response())).collect();
     let health = evaluate(&[(CellId(0), down()), (CellId(1), down()), (CellId(2), healthy())]);
-    let expected =
-        "unavailable: 2 of 3 cells; group down\ncells 0 and 1: no member responded at n4:1, n5:1, n6:1";
-    assert_eq!(health.describe(), expected);
+    let expected = "unavailable: 2 of 3 cells; group down\ncells 0 and 1: no member responded at n4:1, n5:1, n6:1; start or reconnect these nodes";
+    assert_eq!(describe(&health), expected);
 }
 
 #[test]

@@ -32,13 +32,13 @@ pub(super) fn obstacle(members: &StatusReplies) -> Option<String> {
 }
 
 /// The voters in the newest membership.
-pub(super) struct Voters<'a> {
-    pub(super) total: usize,
-    pub(super) replies: BTreeMap<NodeId, &'a StatusInfo>,
+pub(crate) struct Voters<'a> {
+    pub(crate) total: usize,
+    pub(crate) replies: BTreeMap<NodeId, &'a StatusInfo>,
 }
 
 impl Voters<'_> {
-    pub(super) fn of(members: &StatusReplies) -> Option<Voters<'_>> {
+    pub(crate) fn of(members: &StatusReplies) -> Option<Voters<'_>> {
         let with_membership = members.values().flatten().filter(|status| !status.members.is_empty());
         let newest = with_membership.max_by_key(|status| (has_seen_bootstrap(status), status.term))?;
         let voters = || newest.members.iter().filter(|member| member.is_voter);

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use lockstep_client::Error;
 use lockstep_wire::{CellId, NodeId};
 use serde_json::{Value, json};
 
-use super::StatusReplies;
+use super::{StatusReplies, leader};
 use crate::table;
 
 /// A node that responded.
@@ -49,6 +50,44 @@ impl Node {
             "wal_latency_us": self.wal_latency_us,
             "disk_slow": self.is_disk_slow,
         })
+    }
+}
+
+/// A member that has sent no status for any cell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SilentNode {
+    id: NodeId,
+    address: String,
+    /// Whether neither the caller nor another member has heard from it.
+    is_down: bool,
+}
+
+impl SilentNode {
+    pub(crate) fn all(cells: &[(CellId, StatusReplies)]) -> Vec<SilentNode> {
+        let mut nodes = BTreeMap::new();
+        for (_, members) in cells {
+            // Only without a leader may a follower's outdated list count.
+            let statuses: Vec<_> =
+                leader(members).map_or_else(|| members.values().flatten().collect(), |it| vec![it]);
+            for member in statuses.into_iter().flat_map(|status| &status.members) {
+                let address = member.address.clone();
+                let is_silent = matches!(members.get(&address), None | Some(Err(Error::Unavailable { .. })));
+                let node = nodes.entry(member.node).or_insert(SilentNode {
+                    id: member.node,
+                    address,
+                    is_down: true,
+                });
+                node.is_down &= is_silent && !member.is_reachable;
+            }
+        }
+        for status in cells.iter().flat_map(|(_, members)| members.values().flatten()) {
+            nodes.remove(&status.node);
+        }
+        nodes.into_values().collect()
+    }
+
+    pub(crate) fn as_json(&self) -> Value {
+        json!({ "node": self.id.0, "address": self.address, "down": self.is_down })
     }
 }
 

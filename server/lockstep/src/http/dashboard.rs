@@ -1,12 +1,13 @@
 //! The read-only dashboard: static files, and the JSON that they poll (`docs/ops/dashboard.md`).
 //!
-//! All data comes from ordinary client requests, made with the viewer's credentials.
+//! All data comes from ordinary client requests. Except for the health check, they use the viewer's credentials.
 
+mod health;
 mod viewers;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use axum::Router;
 use axum::extract::{Extension, Request, State};
@@ -17,9 +18,9 @@ use axum::routing::get;
 use lockstep_client::Error;
 use lockstep_client::admin::{Listing, PageRows, SessionSummary, StatusInfo};
 use lockstep_inspect::activity::{Activity, CellActivity, limit_workers};
-use lockstep_inspect::cluster::{Cluster, query_any_cell};
+use lockstep_inspect::cluster::query_any_cell;
+use lockstep_inspect::history;
 use lockstep_inspect::json::{blocked_json, lock_summary_json, session_json};
-use lockstep_inspect::{health, history};
 use lockstep_net::Turns;
 use lockstep_node::status::StatusHandle;
 use lockstep_wire::diagnosis::Overview;
@@ -28,7 +29,8 @@ use lockstep_wire::{CellId, NodeId, ReplicaRole, Status, routing_name};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use self::viewers::{Viewer, Viewers, hello_token, lock};
+use self::health::HealthChecks;
+use self::viewers::{Viewer, Viewers, hello_token};
 use super::credentials;
 use super::problem::{Problem, json_response};
 use super::worker::{Caller, Worker};
@@ -59,11 +61,6 @@ const HELD_PAGES_MAX: usize = 8;
 const WORKER_PAGES_MAX: usize = 16;
 /// Size of the workers and their incidents in an overview. It fits about 2,500 ordinary workers.
 const WORKER_BYTES_MAX: usize = 512 * 1024;
-/// Time between health checks, each of which connects to every replica.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Age at which the result of a health check is no longer shown.
-const HEALTH_AGE_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 struct Dashboard {
@@ -73,14 +70,7 @@ struct Dashboard {
     worker: Worker,
     /// Lets the other requests proceed between the rendering of two overviews.
     renderings: Turns,
-    health: Mutex<LatestHealth>,
-}
-
-/// The latest health check. It names no namespace, and every principal may read it, so viewers share it.
-#[derive(Debug, Default)]
-struct LatestHealth {
-    result: Option<(Instant, Value)>,
-    is_running: bool,
+    health: HealthChecks,
 }
 
 /// Returns the routes of a node whose client port listens on `client`.
@@ -95,7 +85,7 @@ pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr, worker: Wo
         viewers,
         worker,
         renderings: Turns::default(),
-        health: Mutex::default(),
+        health: HealthChecks::default(),
     });
     let mut routes = Router::new()
         .route("/api/overview", get(overview))
@@ -152,25 +142,6 @@ impl Dashboard {
         let value = parameters.find(|(name, _)| name == parameter).map(|(_, value)| value.into_owned());
         Ok((viewer, value.unwrap_or_default()))
     }
-
-    /// Returns the latest health check, and starts another in the background if one is due.
-    fn health(self: &Arc<Self>, viewer: &Viewer) -> Option<Value> {
-        let mut health = lock(&self.health);
-        if !health.is_running && health.result.as_ref().is_none_or(|(at, _)| at.elapsed() >= HEALTH_INTERVAL)
-        {
-            health.is_running = true;
-            let dashboard = Arc::clone(self);
-            let credentials = viewer.credentials.clone();
-            tokio::spawn(async move {
-                let endpoints = vec![dashboard.viewers.endpoint.clone()];
-                let result = health::check(&Cluster::new(endpoints, HEALTH_TIMEOUT, credentials), None).await;
-                let mut health = lock(&dashboard.health);
-                health.is_running = false;
-                health.result = result.ok().map(|it| (Instant::now(), it.as_json())).or(health.result.take());
-            });
-        }
-        health.result.clone().filter(|(at, _)| at.elapsed() < HEALTH_AGE_MAX).map(|(_, json)| json)
-    }
 }
 
 async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
@@ -199,6 +170,13 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         }
         other => other.ok().map(|(_, identity)| identity),
     };
+    if let Some((cell, _)) = replies.iter().find(|(_, reply)| matches!(reply, Err(Error::Unavailable { .. })))
+        && let Some(refusal) = dashboard.viewers.find_refusal(&viewer.credentials, *cell).await
+    {
+        // The viewer's applications may need these connections.
+        dashboard.viewers.forget(&viewer);
+        return Err(refusal.into());
+    }
     dashboard.renderings.wait().await;
     let mut cells = Vec::new();
     let mut activities = Vec::new();
@@ -223,7 +201,7 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         "version": env!("CARGO_PKG_VERSION"),
         "now_ms": SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis()),
         "principal": principal.map(|principal| &principal.name),
-        "health": dashboard.health(&viewer),
+        "health": dashboard.health.latest(&dashboard.viewers.endpoint, &viewer),
         "cells": cells,
         "activity": Activity::of(&activities).as_json(),
     })))

@@ -17,6 +17,9 @@ impl From<Error> for Problem {
                 Problem(StatusCode::UNAUTHORIZED, detail)
             }
             Error::Rejected { status: Status::Denied, detail, .. } => Problem(StatusCode::FORBIDDEN, detail),
+            Error::Rejected { status: Status::QuotaExceeded, detail, .. } => {
+                Problem(StatusCode::TOO_MANY_REQUESTS, detail)
+            }
             Error::Invalid { detail, .. } => Problem(StatusCode::BAD_REQUEST, detail),
             Error::Unavailable { last_error, .. } => Problem(
                 StatusCode::SERVICE_UNAVAILABLE,

@@ -55,6 +55,19 @@ fn runbook_messages_exist_in_the_source() {
 }
 
 #[test]
+fn sections_that_health_findings_name_exist() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
+    let table = include_str!("../../../inspect/src/health/kind.rs");
+    let sections = table.split("(\"").filter_map(|rest| rest.split_once("\")")?.0.split_once("\", \""));
+    let sections: Vec<_> = sections.collect();
+    assert!(sections.len() > 20, "{sections:?}");
+    for (heading, page) in sections {
+        let text = std::fs::read_to_string(root.join(format!("docs/ops/{page}.md"))).unwrap();
+        assert!(text.contains(&format!("# {heading}\n")), "{page}.md lacks {heading:?}");
+    }
+}
+
+#[test]
 fn rust_documentation_shows_the_tested_example() {
     let (_, rest) =
         include_str!("../../../../client/rust/src/tests/documented.rs").split_once("\n{\n").unwrap();

@@ -1,9 +1,13 @@
 //! `lockstep health` and the HTTP endpoints, as used by monitoring.
 
-use std::net::TcpStream;
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use lockstep_local::latency::latency_limit;
+use lockstep_wire::frame::{self, Assembler};
+use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
+use lockstep_wire::request::kind;
 
 use crate::cli::{Cli, Output, await_stderr};
 use crate::cluster::{Cluster, free_port};
@@ -41,8 +45,10 @@ fn health_reports_state_by_exit_code() {
     assert_eq!(await_health(&cli, "", 0, "").stdout, "healthy: all 10 cells available\n");
 
     cluster.kill(1);
-    let finding =
-        format!("cells 0 to 9: node 2 is not responding at {victim} and is unreachable from the leader\n");
+    let finding = format!(
+        "cells 0 to 9: node 2 is not responding at {victim} and is unreachable from the leader; start it, or \
+        repair its network. See \"A node is unreachable or rejected\" in docs/ops/runbook.md\n"
+    );
     let stdout = await_health(&cli, "", 1, &finding).stdout;
     assert!(stdout.starts_with("degraded: all 10 cells available; quorum at risk, member unreachable\n"));
 
@@ -59,6 +65,47 @@ fn usage_error_and_outage_have_different_exit_codes() {
     cli.expect("health --endpoints nowhere", 3, "");
     cli.ok("health");
     assert_eq!(cli.fails("health --cell 1", 3, "cell 1 does not exist").stdout, "");
+}
+
+/// Relays connections to `node`, and drops half of each reply to a request of the kind `changed`.
+fn relay_as_another_version(node: SocketAddr, changed: u16) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let relay_replies = move |mut server: TcpStream, mut client: TcpStream| {
+        let (mut assembler, mut buffer) = (Assembler::default(), [0; 4096]);
+        while let Ok(count @ 1..) = server.read(&mut buffer) {
+            let (mut input, mut output) = (&buffer[..count], Vec::new());
+            while let Some(reply) = assembler.next(&mut input, REPLY_FRAME_BYTES_MAX).unwrap() {
+                let divisor = if reply.header.kind == changed | kind::REPLY { 2 } else { 1 };
+                frame::encode(&mut output, reply.header, |out| {
+                    out.extend(&reply.body[..reply.body.len() / divisor])
+                });
+            }
+            _ = client.write_all(&output);
+        }
+    };
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten().take(1_000) {
+            let mut server = TcpStream::connect(node).unwrap();
+            let (from, to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            std::thread::spawn(move || relay_replies(from, to));
+            std::thread::spawn(move || {
+                _ = std::io::copy(&mut client, &mut server);
+                server.shutdown(Shutdown::Both)
+            });
+        }
+    });
+    address
+}
+
+#[test]
+fn undecodable_reply_is_not_called_an_outage() {
+    let cluster = Cluster::start(1);
+    for changed in [kind::HELLO, kind::MEMBERS, kind::STATUS] {
+        let cli = Cli::of(&cluster).at(&[relay_as_another_version(cluster.nodes[0].client, changed)]);
+        let stdout = await_health(&cli, "", 3, "unknown: reply not understood\n").stdout;
+        assert!(stdout.contains("may come from another version") && !stdout.contains("respon"), "{stdout}");
+    }
 }
 
 /// The names and labels of all samples, except the gauges that only a leader reports, and those of

@@ -240,6 +240,7 @@ fn tenant_cannot_exhaust_connections_and_loses_them_when_locked_out() {
     user(&cluster, "root").expect("policy apply pay.toml", 0, "removed: token:shop");
     let _allowed = [open("pay").unwrap(), open("pay").unwrap()];
     user(&cluster, "pay").expect("whoami", 69, "max_connections = 2");
+    user(&cluster, "pay").expect("health", 3, "max_connections = 2");
     wait_until("the connections are closed", WAIT_TIMEOUT * 2, || idle[0].call(&Request::Status).err());
 }
 

@@ -79,6 +79,27 @@ fn overview_has_a_bounded_size() {
 }
 
 #[test]
+fn quota_of_one_viewer_is_named_and_is_not_the_health_of_the_cluster() {
+    let http = free_port();
+    let cluster = two_tenants(&format!("listen.http = '{http}'"));
+    let cli = Cli::of(&cluster);
+    cli.write("both.toml", &cli.read("both.toml").replacen("tokens", "max_connections = 1\ntokens", 1));
+    cli.ok("policy apply both.toml --token-file root");
+    let [pay, shop] = ["pay", "shop"].map(|name| token(&cluster, name));
+    // The viewer's own client fills the quota, and leaves no connection for its health check.
+    crate::wait_until("the refusal is reported", WAIT_TIMEOUT, || {
+        let response = call(http, "GET /api/overview", &pay);
+        assert!(!response.contains("unavailable"), "{response}");
+        response.contains("max_connections = 1").then_some(())
+    });
+    crate::wait_until("another viewer gets its own result", WAIT_TIMEOUT, || {
+        let response = call(http, "GET /api/overview", &shop);
+        assert!(!response.contains("max_connections") && !response.contains("unavailable"), "{response}");
+        response.contains(r#""state":"healthy""#).then_some(())
+    });
+}
+
+#[test]
 fn flood_of_one_viewer_fails_no_probe_and_no_other_scrape() {
     let http = free_port();
     let cluster = two_tenants(&format!("listen.http = '{http}'"));

@@ -10,6 +10,7 @@ use lockstep_wire::{DecodeResult, Lineage, NodeId, Status};
 use super::{Dialer, DialerEvent, Member, State, Stream, Target};
 use crate::link::attempts::{Attempt, Stage};
 use crate::link::handshake::{Stranger, describe_rejection};
+use crate::link::history::Obstacle;
 use crate::link::silence::Doubt;
 use crate::outcome::{Action, ConnectionId, Failure};
 use crate::time::Time;
@@ -49,7 +50,7 @@ impl Dialer {
                 if is_greeted || [kind::HELLO | kind::REPLY, kind::EVENT].contains(&frame.header.kind) =>
             {
                 if let Err(error) = self.on_frame(connection, &frame, now) {
-                    self.on_attempt_failed(connection, &error.to_string(), now);
+                    self.on_undecodable(connection, &error, now);
                 }
             }
             Ok(Some(_)) | Err(_) => self.on_attempt_failed(connection, NOT_A_CLIENT_PORT, now),
@@ -109,7 +110,10 @@ impl Dialer {
                 self.events.extend(final_failure(reply).map(DialerEvent::Failed));
             }
             self.on_rejected(connection, reply.status, &reason, now);
-            return self.history.record_status(&address, reply.status);
+            if reply.status == Status::NoData {
+                self.history.record_obstacle(&address, Obstacle::NoData);
+            }
+            return;
         }
         let knows_leader = reply.leader != NodeId(0);
         match self.target {

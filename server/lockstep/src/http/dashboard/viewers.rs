@@ -1,19 +1,23 @@
 //! Connects to the cluster as the dashboard's viewers, so that the cells enforce the policy.
 //!
-//! Invariant: a connection that presents the node's certificate always names a viewer in its Hello, and then
-//! has only that viewer's permissions.
+//! Invariant: these connections present the node's certificate only with a viewer's name in their Hello, and
+//! then have only that viewer's permissions.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, StatusCode};
-use lockstep_client::{BearerToken, Client, Config, Credentials, Tls, TokenSource};
+use lockstep_client::{BearerToken, Client, Config, Credentials, Error, Tls, TokenSource};
+use lockstep_inspect::cluster::Cluster;
+use lockstep_inspect::status;
 use lockstep_tls::ServerState;
+use lockstep_wire::CellId;
 use lockstep_wire::policy::Delegation;
 use lockstep_wire::transport::{KeyPrefix, Transport};
 use tokio::sync::Semaphore;
 
+use super::health::Report;
 use crate::http::credentials;
 use crate::http::problem::Problem;
 
@@ -46,6 +50,8 @@ pub(super) fn hello_token(
 pub(super) struct Viewer {
     pub(super) credentials: Credentials,
     pub(super) client: Client,
+    /// The latest health check in which a node has refused this viewer.
+    pub(super) refused_check: Mutex<Option<Report>>,
 }
 
 /// The recent viewers, least recently used first.
@@ -82,7 +88,13 @@ impl Viewers {
         let mut config = Config::from(&self.endpoint);
         config.call_timeout = CALL_TIMEOUT;
         config.credentials = credentials.clone();
-        let viewer = Arc::new(Viewer { client: Client::connect(config).await?, credentials });
+        let client = match Client::connect(config).await {
+            Err(error @ Error::Unavailable { .. }) => {
+                Err(self.find_refusal(&credentials, CellId(0)).await.unwrap_or(error))
+            }
+            result => result,
+        }?;
+        let viewer = Arc::new(Viewer { client, credentials, refused_check: Mutex::default() });
         if let Some(viewer) = self.find(token.as_ref()) {
             return Ok(viewer);
         }
@@ -101,6 +113,12 @@ impl Viewers {
             lock(&connected).retain(|other| Arc::as_ptr(other) != expiring.as_ptr());
         });
         Ok(viewer)
+    }
+
+    /// Returns the error with which a cell's members refuse these credentials, if they do.
+    pub(super) async fn find_refusal(&self, credentials: &Credentials, cell: CellId) -> Option<Error> {
+        let cluster = Cluster::new(vec![self.endpoint.clone()], CALL_TIMEOUT, credentials.clone());
+        status::find_refusal(&cluster, cell).await
     }
 
     /// Closes a viewer's connections, so that its next request is authenticated again.
