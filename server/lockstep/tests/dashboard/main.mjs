@@ -3,61 +3,13 @@
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { readFileSync } from 'node:fs';
-import { createRequire } from 'node:module';
-import { after, test } from 'node:test';
+import { test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { Cluster, Leases, TIMEOUT_MS, until } from './cluster.mjs';
+import { DESKTOP, HOLD, OPTIONS, open, screenshots, search, shows } from './browser.mjs';
+import { Cluster, Leases, until } from './cluster.mjs';
 
-const { CHROMIUM, WORK_DIRECTORY, LOCKSTEP_DASHBOARD_LOCKS = 1_000_000 } = process.env;
-const { chromium } = createRequire(`${WORK_DIRECTORY}/`)('playwright-core');
-const browser = await chromium.launch({ executablePath: CHROMIUM, args: ['--disable-gpu', '--disable-quic'] });
-after(() => browser.close());
-
-const DESKTOP = { width: 1200, height: 800 };
-const OPTIONS = { timeout: 1_800_000 };
-/** Holds a lock until `lockstep lock` exits and closes the command's input. */
-const HOLD = ['--', 'cat'];
-
-/** Opens a page. The test fails on a script error, a CSP violation, a dialog, a cookie or a foreign request. */
-async function open(t, url, options = {}) {
-  const context = await browser.newContext({ viewport: DESKTOP, ignoreHTTPSErrors: true, ...options });
-  const [page, problems] = [await context.newPage(), []];
-  page.setDefaultTimeout(TIMEOUT_MS);
-  page.on('pageerror', (error) => problems.push(error.message));
-  page.on('dialog', (dialog) => problems.push(dialog.message()));
-  page.on('console', (it) => it.type() === 'error' && !it.text().startsWith('Failed to load') && problems.push(it.text()));
-  page.on('request', (it) => (!it.url().startsWith(url) || it.url().includes('lst_')) && problems.push(it.url()));
-  t.after(async () => {
-    problems.push(...(await context.cookies()));
-    await context.close();
-    // Throwing here would skip the other hooks.
-    if (problems.length > 0) process.exitCode = 1;
-    problems.forEach((problem) => console.error('browser problem:', problem));
-  });
-  await page.goto(url);
-  return page;
-}
-
-const shows = (page, selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
-
-async function search(page, text) {
-  await page.fill('#search input', text);
-  await page.press('#search input', 'Enter');
-}
-
-async function screenshots(page, name) {
-  const layouts = { phone: [{ width: 390, height: 844 }, 'light'], dark: [DESKTOP, 'dark'], light: [DESKTOP, 'light'] };
-  for (const [layout, [viewport, colorScheme]] of Object.entries(layouts)) {
-    await page.setViewportSize(viewport);
-    await page.emulateMedia({ colorScheme });
-    await page.screenshot({ path: `${WORK_DIRECTORY}/screenshots/${name}-${layout}.png`, fullPage: true });
-    assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} overflows`);
-    const isAnyClipped = (tables) => tables.some((it) => it.scrollWidth > it.clientWidth);
-    assert.ok(!(await page.locator('.scroll:has(td .id)').evaluateAll(isAnyClipped)), `an id clips a table of ${name}`);
-    assert.ok((await page.locator('header').boundingBox()).height < 160, `the header of ${name} is squeezed`);
-  }
-}
+const { LOCKSTEP_DASHBOARD_LOCKS = 1_000_000 } = process.env;
 
 test('a queue builds up behind a holder that stops responding', OPTIONS, async (t) => {
   const cluster = new Cluster(t);
@@ -108,7 +60,7 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   assert.doesNotMatch(await page.textContent('main'), /unavailable/i);
   await lease('/ls/shop/order/7', 'order-1').closed;
   lease('/ls/shop/order/7', 'order-2');
-  await search(page, '/ls/shop/order/');
+  await search(page, '/ls/shop/order');
   await shows(page, '#health', 'No recent use');
   await screenshots(page, 'prefix');
   await page.click('#health a');

@@ -7,9 +7,11 @@ import { errorPage, link, lockPage, outagePage, overviewPage } from './views.js'
 const INTERVAL_MS = 1000;
 const TIMEOUT_MS = 6000;
 const TOKEN = 'lockstep-token';
+/** A random id that lasts until the viewer changes. It marks the viewer's entries in the tab's history. */
+const VISIT = 'lockstep-visit';
 
 const $ = (selector) => document.querySelector(selector);
-const samples = new Samples();
+let samples = new Samples();
 let timer;
 /** Increases with each refresh, so that the reply to an earlier one is dropped. */
 let generation = 0;
@@ -37,9 +39,26 @@ function show(...content) {
   patch($('main'), h('main', h('div.page', content)));
 }
 
+/** Marks the current history entry as this viewer's, and removes its fragment if an earlier viewer marked it. */
+function claimHistoryEntry() {
+  const visit = sessionStorage.getItem(VISIT);
+  if (history.state !== visit) history.replaceState(visit, '', history.state ? location.pathname : location.href);
+}
+
+/** Removes everything that the tab keeps for a viewer, apart from the page, which `showSignIn` clears. */
+function forgetViewer() {
+  sessionStorage.clear();
+  claimHistoryEntry();
+  samples = new Samples();
+  document.title = 'Lockstep';
+  $('#rejection').textContent = '';
+  $('#search').reset();
+}
+
+/** An optional sign-in can be cancelled, so the current viewer stays until a token is entered. */
 function showSignIn(rejection, isOptional = false) {
   stop();
-  sessionStorage.clear();
+  if (!isOptional) forgetViewer();
   $('main').replaceChildren();
   $('#cluster').textContent = $('#identity').textContent = '';
   // The node would reject the token only after it had crossed the network.
@@ -76,6 +95,7 @@ function showHeader(overview, subject) {
 }
 
 async function refresh() {
+  claimHistoryEntry();
   const [current, started, hash] = [stop(), performance.now(), location.hash];
   const route = new URLSearchParams(hash.slice(1));
   const [name, path] = [route.get('lock'), route.get('path')];
@@ -92,6 +112,8 @@ async function refresh() {
     const isExpected = !sessionStorage.getItem(TOKEN) && error.message.startsWith('a token or');
     return showSignIn(isExpected ? '' : error.message);
   }
+  if (!sessionStorage.getItem(VISIT)) sessionStorage.setItem(VISIT, Math.random());
+  claimHistoryEntry();
   if (overview) samples.add(overview);
   const latest = overview ?? recall('')?.overview;
   if (latest) showHeader(latest, name ?? path);
@@ -113,14 +135,16 @@ async function refresh() {
 
 $('#search').addEventListener('submit', (event) => {
   event.preventDefault();
-  const text = $('#search input').value.trim().replace(/\/+$/, '');
-  const name = text.startsWith('/') ? text : `/ls/${text}`;
-  location.hash = link(name.split('/').length > 3 ? { lock: name } : { path: name });
+  // A name may end in a space, but never in a slash.
+  const text = $('#search input').value.trimStart();
+  const name = (text.startsWith('/') ? text : `/ls/${text}`).replace(/\/+$/, '');
+  location.hash = link(name.split('/').length > 3 && !text.endsWith('/') ? { lock: name } : { path: name });
   event.target.reset();
 });
 
 $('#sign-in').addEventListener('submit', (event) => {
   event.preventDefault();
+  forgetViewer();
   // A header cannot carry every character. The node rejects what remains of an invalid token.
   sessionStorage.setItem(TOKEN, encodeURIComponent($('#sign-in input').value.trim()));
   event.target.reset();
@@ -133,7 +157,10 @@ $('#token').addEventListener('click', () => {
   if (wasSignedIn) refresh();
 });
 
-$('#cancel').addEventListener('click', refresh);
+$('#cancel').addEventListener('click', () => {
+  $('#sign-in').reset();
+  refresh();
+});
 
 window.addEventListener('hashchange', () => {
   scrollTo(0, 0);

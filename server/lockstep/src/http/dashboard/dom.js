@@ -16,22 +16,52 @@ export function h(selector, ...children) {
   return element;
 }
 
-/** Makes the children of `target` equal to those of `source`, keeping the focus and the selection. */
-export function patch(target, source) {
-  const nodes = [...source.childNodes];
-  while (target.childNodes.length > nodes.length) target.lastChild.remove();
-  nodes.forEach((node, index) => {
-    const old = target.childNodes[index];
-    if (!old) {
-      target.append(node);
-    } else if (old.nodeName !== node.nodeName || node.nodeType === Node.TEXT_NODE) {
-      if (!old.isEqualNode(node)) old.replaceWith(node);
-    } else if (!old.isEqualNode(node)) {
-      for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
-      for (const { name, value } of node.attributes) old.setAttribute(name, value);
-      patch(old, node);
-    }
+/** Nodes are reused only for the same key. A link, and a row that holds one, are identified by its target. */
+function keyOf(node) {
+  if (node.nodeType === Node.TEXT_NODE) return node.nodeName;
+  const link = node.matches('tr, li') ? node.querySelector('a') : node;
+  return `${node.nodeName} ${link?.getAttribute('href') ?? (node.id || node.classList.value)}`;
+}
+
+function patchChildren(target, source) {
+  const unused = new Map([...target.childNodes].map((old) => [keyOf(old), []]));
+  for (const old of target.childNodes) unused.get(keyOf(old)).push(old);
+  const nodes = [...source.childNodes].map((node) => {
+    const old = unused.get(keyOf(node))?.shift();
+    if (old && !old.isEqualNode(node)) patchNode(old, node);
+    return old ?? node;
   });
+  for (const old of [...unused.values()].flat()) old.remove();
+  let next = target.firstChild;
+  for (const node of nodes) {
+    if (node === next) next = next.nextSibling;
+    else target.insertBefore(node, next);
+  }
+}
+
+function patchNode(old, node) {
+  if (node.nodeType === Node.TEXT_NODE) {
+    old.data = node.data;
+    return;
+  }
+  for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
+  for (const { name, value } of node.attributes) old.setAttribute(name, value);
+  patchChildren(old, node);
+}
+
+/**
+ * Makes the children of `target` equal to those of `source`, keeping the selection in nodes that stay in place.
+ * The focus stays with its link, and never passes to a link with another target.
+ */
+export function patch(target, source) {
+  const focused = document.activeElement;
+  const place = (link) => `${link.closest('section')?.id} ${keyOf(link)}`;
+  const before = focused?.matches('a') && target.contains(focused) && place(focused);
+  patchChildren(target, source);
+  if (!before || document.activeElement === focused) return;
+  // A link loses the focus when it moves, and is rebuilt when its card gets another parent.
+  const link = focused.isConnected ? focused : [...target.querySelectorAll('a')].find((it) => place(it) === before);
+  link?.focus({ preventScroll: true });
 }
 
 export const count = (number) => number.toLocaleString('en-US');

@@ -5,15 +5,20 @@ import { count, duration, h, plural, sum } from './dom.js';
 const RANKING_ROWS = 8;
 const NAMESPACE_ROWS = 10;
 const WORKER_ROWS = 50;
+/** The most rows that a cell reports in a ranking, and the most namespaces. A full list may have been cut. */
+const CELL_RANKING_ROWS_MAX = 16;
+const CELL_NAMESPACES_MAX = 128;
 /** Many incidents of one kind must not push the others off the screen. */
 const INCIDENTS_PER_KIND = 3;
 /** Replication lag, in entries, that `lockstep health` still accepts. */
 const LAG_MAX = 4096;
 
 export const link = (parameters) => `#${new URLSearchParams(parameters)}`;
-const segments = (name) => name.split(/(?<=\/)/).map((segment) => [segment, h('wbr')]);
+/** Marks the spaces at the end of a name, which would be invisible. */
+const spelled = (name) => name.split(/(\s+)$/).map((part, index) => (index === 1 ? h('span.space', part) : part));
+const segments = (name) => name.split(/(?<=\/)/).map((segment) => [spelled(segment), h('wbr')]);
 const lockLink = (name) => h('a.name', { href: link({ lock: name }), title: name }, h('bdi', segments(name)));
-const pathLink = (path, text = path) => h('a.name', { href: link({ path }) }, h('bdi', text));
+const pathLink = (path, text = path) => h('a.name', { href: link({ path }) }, h('bdi', segments(text)));
 const rate = (value) => value.toLocaleString('en-US', { maximumFractionDigits: value < 10 ? 1 : 0 });
 const badge = (tone, text) => h(`span.badge.${tone}`, text);
 const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
@@ -24,17 +29,32 @@ const gather = (overview, field) =>
   available(overview).flatMap((cell) => cell[field].map((row) => ({ ...row, cell: cell.cell })));
 const byWait = (a, b) => Date.parse(a.waiter.since) - Date.parse(b.waiter.since);
 
-/** A column is `[heading, row => content, classes]`. Phones hide the class `wide`. */
+/** A column is `[heading, row => content, classes]`. Phones hide the class `wide`, and give `text` a line of its own. */
 function table(rows, columns, empty) {
   if (rows.length === 0) return h('p.empty', empty);
   const headings = columns.map(([heading, , classes = '']) => h(`th${classes}`, { scope: 'col' }, heading));
-  const cells = (row) => columns.map(([, content, classes = '']) => h(`td${classes}`, content(row)));
+  const cells = (row) => columns.map(([heading, content, classes = '']) =>
+    h(`td${classes}`, typeof heading === 'string' && { 'data-heading': heading }, content(row)));
   return h('div.scroll', h('table', h('thead', h('tr', headings)), h('tbody', rows.map((row) => h('tr', cells(row))))));
 }
 
 function card(id, title, note, ...content) {
   return h('section.card', { id }, h('div.heading', h('h2', title), note && h('span.note', note)), content);
 }
+
+const notes = (...parts) => parts.filter(Boolean).join('; ');
+
+/** Says how many rows a list shows, unless it shows all. If the node `mayHaveMore`, then `known` is only a minimum. */
+function portion(shown, known, mayHaveMore, noun) {
+  return (shown < known || mayHaveMore) && `${count(shown)} of ${count(known)}${mayHaveMore ? ' or more' : ''} ${noun}`;
+}
+
+const isScanPartial = (overview) => overview.cells.some((cell) => cell.partial);
+const isRankingCut = (overview, field) =>
+  isScanPartial(overview) || available(overview).some((cell) => cell[field].length >= CELL_RANKING_ROWS_MAX);
+/** The rows of each cell that may have more namespaces than it reports. */
+const cutNamespaces = ({ activity }) =>
+  groupBy(activity.namespaces, 'cell').map(([, rows]) => rows).filter((rows) => rows.length >= CELL_NAMESPACES_MAX);
 
 function banner(tone, title, summary, details = []) {
   return h(`section.banner.${tone}`, { id: 'health' },
@@ -86,12 +106,13 @@ function incidents({ activity }) {
   if (activity.incidents.length === 0) return false;
   const hasWarning = activity.incidents.some((incident) => incident.warning);
   const kinds = groupBy(activity.incidents, 'kind');
+  const atLeast = activity.workers_partial || cutNamespaces({ activity }).length > 0 ? 'at least ' : '';
   const item = ({ path, subject, message }) => h('li', path ? pathLink(path) : h('bdi', capitalize(subject)), ': ', h('bdi', message));
   return h(`section.banner.${hasWarning ? 'warn' : 'accent'}`, { id: 'incidents' },
     h('p', h('strong', hasWarning ? 'Clients need attention' : 'Uneven load')),
     h('ul', kinds.map(([kind, rows]) => [
       rows.slice(0, INCIDENTS_PER_KIND).map(item),
-      rows.length > INCIDENTS_PER_KIND && h('li.note', `${kind}: ${rows.length - INCIDENTS_PER_KIND} more; run lockstep top`),
+      rows.length > INCIDENTS_PER_KIND && h('li.note', `${kind}: ${atLeast}${rows.length - INCIDENTS_PER_KIND} more; run lockstep top`),
     ])));
 }
 
@@ -114,7 +135,9 @@ function tiles(overview, path) {
   const cells = available(overview);
   const { namespaces } = overview.activity;
   const total = (rows, field) => count(sum(rows, (row) => row[field]));
-  const more = overview.cells.some((cell) => cell.error) ? '+' : '';
+  // Only a viewer who may read everything gets a row without a name, which sums the remaining namespaces.
+  const isCut = cutNamespaces(overview).some((rows) => rows.every((row) => row.name));
+  const more = isCut || overview.cells.some((cell) => cell.error) ? '+' : '';
   const [longest] = gather(overview, 'blocked').sort(byWait);
   const tile = (label, value) => h('div.card', h('dt', label), h('dd', value));
   return h('dl.tiles',
@@ -135,12 +158,16 @@ function waits(overview) {
   const longest = gather(overview, 'contended').sort((a, b) => b.waiters_total - a.waiters_total || byWait(a, b));
   const ranked = [...oldest.slice(0, RANKING_ROWS), ...longest.slice(0, RANKING_ROWS)];
   const rows = [...new Map(ranked.map((row) => [row.name, row])).values()].sort(byWait);
-  const note = missing(overview)
-    || (overview.cells.some((cell) => cell.partial) && 'may be incomplete; run lockstep blocked')
-    || (longest.length > rows.length && 'the oldest and the longest queues');
+  const known = new Set([...oldest, ...longest].map((row) => row.name)).size;
+  const cut = known > 0 && portion(rows.length, known, isRankingCut(overview, 'contended'), 'locks');
+  const note = notes(
+    cut && `${cut}: the oldest and the longest queues`,
+    missing(overview),
+    isScanPartial(overview) && 'may be incomplete',
+    (cut || isScanPartial(overview)) && 'run lockstep blocked');
   return card('waits', 'Waits by lock', note, table(rows, [
-    ['Lock', (row) => lockLink(row.name)],
-    ['Holder', (row) => blocker(overview, row)],
+    ['Lock', (row) => lockLink(row.name), '.text'],
+    ['Holder', (row) => blocker(overview, row), '.text'],
     ['First waiter', (row) => client(overview, row.waiter), '.wide'],
     ['Held for', (row) => age(overview, row.holder?.since), '.number.wide'],
     ['Waited', (row) => age(overview, row.waiter.since), '.number'],
@@ -150,11 +177,11 @@ function waits(overview) {
 
 function holds(overview, { locks, locks_total: total, partial }) {
   const note = partial
-    ? `only among the first ${plural(total, 'held lock')} by name; search for a longer path, or run lockstep list`
+    ? `${locks.length} shown, only among the first ${plural(total, 'held lock')} by name; search for a longer path, or run lockstep list`
     : locks.length < total && `${locks.length} of ${plural(total, 'lock')}`;
   return card('holds', 'Holds, oldest first', note, table(locks, [
-    ['Lock', (row) => lockLink(row.name)],
-    ['Holder', (row) => blocker(overview, { ...row, holder: row })],
+    ['Lock', (row) => lockLink(row.name), '.text'],
+    ['Holder', (row) => blocker(overview, { ...row, holder: row }), '.text'],
     ['Token', (row) => row.token, '.number.wide'],
     ['Held for', (row) => age(overview, row.since), '.number'],
   ], 'No lock is held.'));
@@ -162,9 +189,12 @@ function holds(overview, { locks, locks_total: total, partial }) {
 
 function namespaces(overview) {
   const rows = overview.activity.namespaces;
-  const note = missing(overview) || (rows.length > NAMESPACE_ROWS && 'the busiest; search for another, or run lockstep top');
-  return card('namespaces', 'Namespaces', note, table(rows.slice(0, NAMESPACE_ROWS), [
-    ['Name', (row) => (row.name ? pathLink(`/ls/${row.name}`, row.name) : h('span.note', 'all others in the cell'))],
+  const shown = rows.slice(0, NAMESPACE_ROWS);
+  const named = (rows) => rows.filter((row) => row.name).length;
+  const cut = portion(named(shown), named(rows), cutNamespaces(overview).length > 0, 'namespaces');
+  const note = notes(cut && `${cut}: the busiest; search for another, or run lockstep top`, missing(overview));
+  return card('namespaces', 'Namespaces', note, table(shown, [
+    ['Name', (row) => (row.name ? pathLink(`/ls/${row.name}`, row.name) : h('span.note', 'all others in the cell')), '.text'],
     ['Cell', (row) => row.cell, '.number.wide'],
     ['Writes/s', (row) => rate(row.writes_per_second), '.number'],
     ['Grants/s', (row) => rate(row.grants_per_second), '.number.wide'],
@@ -180,16 +210,19 @@ function namespaces(overview) {
 const isFaulty = (worker) => worker.state !== 'ok';
 
 /** One row per pool, those with faulty workers first. */
-function partitions({ activity }) {
+function partitions(overview) {
+  const { activity } = overview;
   const rows = groupBy(activity.workers, 'pool').map(([name, all]) => ({ name, all, faulty: all.filter(isFaulty) }));
   rows.sort((a, b) => b.faulty.length - a.faulty.length);
-  const note = (activity.workers_partial || rows.length > RANKING_ROWS) && 'not all are shown; run lockstep top';
+  const shown = rows.slice(0, RANKING_ROWS);
+  const cut = portion(shown.length, rows.length, activity.workers_partial, 'pools');
+  const note = notes(cut && `${cut}; run lockstep top`, missing(overview));
   const faults = (row) => groupBy(row.faulty, 'state').map(([state, { length }]) => badge('warn', `${length} ${state}`));
-  return (rows.length > 0 || note) && card('partitions', 'Partitions', note, table(rows.slice(0, RANKING_ROWS), [
-    ['Pool', (row) => pathLink(row.name)],
+  return (rows.length > 0 || cut) && card('partitions', 'Partitions', note, table(shown, [
+    ['Pool', (row) => pathLink(row.name), '.text'],
     ['State', (row) => (row.faulty.length > 0 ? faults(row) : badge('good', 'ok'))],
     ['Partitions', (row) => count(row.all[0].count), '.number.wide'],
-    ['Workers', (row) => count(row.all.length), '.number'],
+    ['Workers', (row) => count(row.all.length) + (activity.workers_partial ? '+' : ''), '.number'],
   ]));
 }
 
@@ -199,12 +232,12 @@ function workerState(worker) {
   return worker.leaving ? badge('neutral', 'leaving') : badge('good', 'ok');
 }
 
-function workers(all) {
+function workers(all, mayHaveMore) {
   const rows = [...all].sort((a, b) => isFaulty(b) - isFaulty(a)).slice(0, WORKER_ROWS);
-  const note = rows.length < all.length ? `${rows.length} of ${count(all.length)}` : 'lockstep partitions shows what each owns';
+  const note = notes(portion(rows.length, all.length, mayHaveMore, 'workers'), 'lockstep partitions shows what each owns');
   return rows.length > 0 && card('workers', 'Partition workers', note, table(rows, [
     ['Pool', (row) => pathLink(row.pool), '.wide'],
-    ['Worker', (row) => [h('bdi', row.id ? `${row.id} (${row.client_id})` : row.client_id), ' ', h('span.id', `session ${row.session}`)]],
+    ['Worker', (row) => [h('bdi', row.id ? `${row.id} (${row.client_id})` : row.client_id), ' ', h('span.id', `session ${row.session}`)], '.text'],
     ['State', workerState],
   ]));
 }
@@ -221,9 +254,17 @@ function nodes({ health }) {
 function lateSessions(overview) {
   const left = (row) => row.ttl_ms - row.silence_ms;
   const rows = gather(overview, 'late').sort((a, b) => left(a) - left(b));
-  const note = missing(overview) || 'silent for at least half of the TTL';
-  return card('late', 'Late keep-alives', note, table(rows.slice(0, RANKING_ROWS), [
-    ['Client', (row) => [h('bdi', row.client_id), ' ', h('span.id', `session ${row.session} as ${row.principal}`)]],
+  // Beyond this many rows, a session that one cell omitted could be closer to expiry than those shown.
+  const shown = rows.slice(0, CELL_RANKING_ROWS_MAX);
+  const cut = rows.length > 0 && portion(shown.length, rows.length, isRankingCut(overview, 'late'), 'sessions');
+  const note = notes(
+    cut,
+    'silent for at least half of the TTL',
+    missing(overview),
+    isScanPartial(overview) && 'may be incomplete',
+    (cut || isScanPartial(overview)) && 'run lockstep sessions');
+  return card('late', 'Late keep-alives', note, table(shown, [
+    ['Client', (row) => [h('bdi', row.client_id), ' ', h('span.id', `session ${row.session} as ${row.principal}`)], '.text'],
     ['Holds', (row) => count(row.holds), '.number'],
     ['Silent for', (row) => duration(row.silence_ms), '.number.wide'],
     ['Expires in', (row) => duration(left(row)), '.number'],
@@ -276,7 +317,7 @@ function cells(overview) {
 }
 
 function title(name, ...extras) {
-  return h('div.title', h('a', { href: '#' }, '← Overview'), h('h1', h('bdi.name', name), extras));
+  return h('div.title', h('a', { href: '#' }, '← Overview'), h('h1', h('bdi.name', segments(name)), extras));
 }
 
 export function errorPage(name, message) {
@@ -307,7 +348,7 @@ export function overviewPage(overview, path, held, samples) {
     incidents(overview),
     tiles(overview, path),
     !path && samples.charts(),
-    path && workers(overview.activity.workers),
+    path && workers(overview.activity.workers, overview.activity.workers_partial),
     waits(overview),
     namespaces(overview),
     !path && partitions(overview),
@@ -334,31 +375,36 @@ export function lockPage(overview, lock) {
   ];
   const tone = (reason) => (['released', 'closed', 'cancelled'].includes(reason) ? 'neutral' : 'warn');
   const isUnused = lock.holders_total + lock.waiters_total + lock.delays_total + holds.length === 0;
+  const isOfLock = ({ pool }) => [`${pool}/members`, `${pool}/partitions`].includes(lock.name);
+  const delaysNote = notes(shown(lock.delays, lock.delays_total), 'ended holds that still block grants');
+  const below = h('a', { href: link({ path: lock.name }) }, 'locks below this path');
   return [
     title(lock.name, ' ', lockState(lock)),
     problems(overview),
-    isUnused && banner('neutral', 'No recent use of this exact name', [
-      'Check the spelling, or see the ', h('a', { href: link({ path: lock.name }) }, 'locks below this path'), '.',
-    ]),
-    workers(overview.activity.workers.filter(({ pool }) => [`${pool}/members`, `${pool}/partitions`].includes(lock.name))),
+    isUnused
+      ? banner('neutral', 'No recent use of this exact name', [
+        /\s$/.test(lock.name) && 'It ends in a space. ', 'Check the spelling, or see the ', below, '.',
+      ])
+      : h('p', 'This page covers only this exact name. See also the ', below, '.'),
+    workers(overview.activity.workers.filter(isOfLock), overview.activity.workers_partial),
     card('holders', 'Holders', shown(lock.holders, lock.holders_total), table(lock.holders, [
-      ['Client', holder],
+      ['Client', holder, '.text'],
       ['Token', (row) => row.token, '.number'],
       ['Ends in', (row) => duration(row.left_ms), '.number.wide'],
       ['Held for', (row) => age(overview, row.since), '.number'],
     ], 'The lock has no holder.')),
-    lock.delays_total > 0 && card('delays', 'Delays', 'ended holds that still block grants', table(lock.delays, [
+    lock.delays_total > 0 && card('delays', 'Delays', delaysNote, table(lock.delays, [
       ['Former holder', (row) => row.session],
       ['Token', (row) => row.token, '.number'],
       ['Ends in', (row) => duration(row.left_ms), '.number'],
     ])),
     card('queue', 'Queue', shown(lock.waiters, lock.waiters_total), table(lock.waiters, [
-      ['Client', (row) => [h('span.position', row.position), client(overview, row)]],
+      ['Client', (row) => [h('span.position', row.position), client(overview, row)], '.text'],
       ['Mode', (row) => row.mode, '.number.wide'],
       ['Waited', (row) => age(overview, row.since), '.number'],
     ], 'No clients are waiting.')),
     card('history', 'History', reach.filter(Boolean).join(', '), table(holds, [
-      ['Client', (row) => client(overview, row)],
+      ['Client', (row) => client(overview, row), '.text'],
       ['Granted', (row) => localTime(row.since), '.wide'],
       ['End', (row) => badge(tone(row.reason), row.reason)],
       ['Token', (row) => row.token, '.number.wide'],
