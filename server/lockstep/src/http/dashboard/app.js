@@ -2,9 +2,11 @@
 
 import { Samples } from './charts.js';
 import { h, patch } from './dom.js';
-import { errorPage, link, lockPage, outagePage, overviewPage } from './views.js';
+import { errorPage, link, lockPage, outagePage, overviewPage, quotaPage } from './views.js';
 
 const INTERVAL_MS = 1000;
+/** Each attempt can take a connection that the viewer's applications need. */
+const QUOTA_INTERVAL_MS = 10_000;
 const TIMEOUT_MS = 6000;
 const TOKEN = 'lockstep-token';
 /** A random id that lasts until the viewer changes. It marks the viewer's entries in the tab's history. */
@@ -105,8 +107,9 @@ async function refresh() {
     name ? get('lock', { name }) : path && get('holds', { path }),
   ]);
   if (current !== generation) return;
-  if (!document.hidden) timer = setTimeout(refresh, Math.max(100, started + INTERVAL_MS - performance.now()));
   const [overview, error] = [summary.value, summary.reason ?? details.reason];
+  const interval = error?.status === 429 ? QUOTA_INTERVAL_MS : INTERVAL_MS;
+  if (!document.hidden) timer = setTimeout(refresh, Math.max(100, started + interval - performance.now()));
   if (error?.status === 401) {
     // A missing token needs no explanation, unless it is not enough.
     const isExpected = !sessionStorage.getItem(TOKEN) && error.message.startsWith('a token or');
@@ -120,7 +123,7 @@ async function refresh() {
   if (error?.status < 500) {
     // The caller may no longer read it.
     if (recall(hash)) sessionStorage.removeItem(storageKey(hash));
-    show(errorPage(name ?? path, error.message));
+    show((error.status === 429 ? quotaPage : errorPage)(name ?? path, error.message));
   } else if (error || overview.cells.every((cell) => cell.error)) {
     const last = recall(hash);
     const isSameCluster = last && (!overview || overview.cluster === last.overview.cluster);

@@ -62,20 +62,24 @@ function banner(tone, title, summary, details = []) {
     details.length > 0 && h('ul', details.map((detail) => h('li', detail))));
 }
 
+const see = (section) => [' ', h('span.note', `See ${section}`)];
+
 /** Shows the latest health check, unless the leaders' more recent replies are worse. */
 function health({ health, cells }) {
   const failed = cells.filter((cell) => cell.error);
   if (failed.length > 0 && health?.state !== 'unavailable') {
-    return banner('bad', 'Unavailable', `no reply from the leader of ${failed.length} of ${plural(cells.length, 'cell')}`);
+    return banner('bad', 'Unavailable', `no reply from the leader of ${failed.length} of ${plural(cells.length, 'cell')}`,
+      [['Run lockstep health to find the cause.', see('"Locks are not granted" in docs/ops/runbook.md')]]);
   }
   const down = new Set(cells.flatMap((cell) => cell.members ?? []).filter((it) => !it.reachable).map((it) => it.node));
   if (down.size > 0 && (!health || health.state === 'healthy')) {
-    return banner('warn', 'Degraded', `cannot reach node ${[...down].join(', ')}`);
+    return banner('warn', 'Degraded', `cannot reach node ${[...down].join(', ')}`,
+      [['Start it or repair its network, and stop no other node.', see('"A node is unreachable or rejected" in docs/ops/runbook.md')]]);
   }
   if (!health) return banner('neutral', 'Checking', 'querying all members');
-  const tone = { healthy: 'good', degraded: 'warn', unavailable: 'bad' }[health.state];
+  const tone = { healthy: 'good', degraded: 'warn', unknown: 'warn', unavailable: 'bad' }[health.state];
   const scope = (ids) => (ids.length === cells.length ? 'All cells' : `Cell${ids.length > 1 ? 's' : ''} ${ids.join(', ')}`);
-  const details = health.findings.map(({ cells, message }) => (cells.length > 0 ? `${scope(cells)}: ${message}` : message));
+  const details = health.findings.map((it) => [it.cells.length > 0 && `${scope(it.cells)}: `, `${it.message}.`, see(it.see)]);
   return banner(tone, capitalize(health.state), health.summary.replace(/^\w+: /, ''), details);
 }
 
@@ -242,12 +246,16 @@ function workers(all, mayHaveMore) {
   ]));
 }
 
-function nodes({ health }) {
+function nodes({ health }, id = 'nodes') {
   const latency = (row) => `${(row.wal_latency_us / 1000).toLocaleString('en-US', { maximumSignificantDigits: 3 })} ms`;
-  return card('nodes', 'Nodes', null, table(health?.nodes ?? [], [
+  const disk = (row) => (row.disk_slow ? badge('warn', latency(row)) : latency(row));
+  const silence = (row) => h('span', { title: row.address }, row.down ? badge('bad', 'down') : badge('warn', 'no status'));
+  const rows = [...(health?.nodes ?? []), ...(health?.silent_nodes ?? [])].sort((a, b) => a.node - b.node);
+  return card(id, 'Nodes', null, table(rows, [
     ['Node', (row) => row.node],
-    ['Version', (row) => row.version],
-    ['Disk latency', (row) => (row.disk_slow ? badge('warn', latency(row)) : latency(row)), '.number'],
+    ['State', (row) => (row.version ? badge('good', 'up') : silence(row))],
+    ['Version', (row) => row.version ?? '–'],
+    ['Disk latency', (row) => (row.version ? disk(row) : '–'), '.number'],
   ], 'Waiting for the health check.'));
 }
 
@@ -324,14 +332,31 @@ export function errorPage(name, message) {
   return [name && title(name), banner('bad', 'Cannot show this page', message)];
 }
 
+export function quotaPage(name, message) {
+  return [name && title(name), banner('warn', 'Quota reached', message, [[
+    "The dashboard's connections count against your quota, so this says nothing about the cluster's health. ",
+    'Close some clients, or have an admin raise the quota.', see('"Quotas" in docs/ops/security.md'),
+  ]])];
+}
+
+/** A browser does not tell a script why a connection failed. */
+function disconnected() {
+  const next = 'Open the dashboard of another node.';
+  if (location.protocol !== 'https:') return banner('bad', 'Disconnected', 'this node is not responding', [next]);
+  return banner('bad', 'Disconnected', 'this node is not responding, or it refuses your certificate', [
+    `${next} If every node fails, your certificate may have expired or be on the deny-list. Reload this page to see the browser's reason.`,
+  ]);
+}
+
 /** One error, and the `last` known content of the page, if any. `overview` is missing if its request failed. */
 export function outagePage(name, overview, error, last) {
   const failure = () => (error.status
-    ? banner('bad', 'Unavailable', error.message)
-    : banner('bad', 'Disconnected', 'this node is not responding; open the dashboard of another node'));
+    ? banner('bad', 'Unavailable', error.message, ['Open the dashboard of another node, or run lockstep health.'])
+    : disconnected());
   return [
     name && !last && title(name),
     overview?.cells.some((cell) => cell.error) ? health(overview) : failure(),
+    !name && overview?.health && nodes(overview, 'current-nodes'),
     h('p', { id: 'last-known' }, last
       ? [h('strong', `Last known state, from ${duration(Date.now() - last.time)} ago`), ` (${localTime(last.time)})`]
       : 'This tab has no earlier state to show.'),

@@ -1,0 +1,101 @@
+// Tests what the banners say about stopped nodes and refused viewers. Run it with `.ci/dashboard`.
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { HOLD, OPTIONS, open, screenshots, shows } from './browser.mjs';
+import { Cluster, until } from './cluster.mjs';
+
+const as = (name) => `--tls-cert certs/${name}.crt --tls-key certs/${name}.key`;
+
+/** Starts three nodes with TLS, a deny-list each, and the teams `shop` and `pay`. */
+async function startTeams(t, shopQuota = '') {
+  const cluster = new Cluster(t);
+  await cluster.run('cert ca test');
+  for (const node of [1, 2, 3]) {
+    await cluster.run(`cert node db${node} --host 127.0.0.${node + 1}`);
+    cluster.write(`denied${node}`, '');
+  }
+  for (const name of ['ops', 'shop', 'pay']) await cluster.run(`cert client ${name}`);
+  const nodes = await cluster.serve(4, (node) => `admins = ['cert:ops']
+    tls = { ca = 'certs/ca.crt', cert = 'certs/db${node}.crt', key = 'certs/db${node}.key', deny_list = 'denied${node}' }`);
+  cluster.env.LOCKSTEP_TLS_CA = 'certs/ca.crt';
+  await cluster.init(as('ops'));
+  const team = (name, quota) => `[principals."cert:${name}"]\n${quota}\n[namespaces.${name}]\nlock = ["cert:${name}"]\n`;
+  cluster.write('policy.toml', team('shop', shopQuota) + team('pay', ''));
+  await cluster.run(`policy apply policy.toml ${as('ops')}`);
+  const openAs = (name, node) => {
+    const [origin, path] = [`https://${node.http}`, `${cluster.directory}/certs/${name}`];
+    return open(t, origin, { clientCertificates: [{ origin, certPath: `${path}.crt`, keyPath: `${path}.key` }] });
+  };
+  const deny = async (name, node) => {
+    cluster.write(`denied${node.node}`, await cluster.run(`cert show --fingerprint certs/${name}.crt`));
+    const status = () => cluster.start(`whoami --endpoints ${node.client} ${as(name)}`).closed;
+    await until('the refusal', async () => (await status())[0] === 77);
+  };
+  return { cluster, nodes, openAs, deny };
+}
+
+/** Fails if a page reports an outage, or shows `foreign`, during the next two health checks. */
+async function staysAvailable(pages, foreign) {
+  for (let round = 0; round < 24; round++) {
+    for (const page of pages) assert.doesNotMatch(await page.innerText('main'), /Unavailable/);
+    assert.doesNotMatch(await pages.at(-1).innerText('main'), foreign);
+    await sleep(500);
+  }
+}
+
+test('stopped nodes are shown as down, with the next step', OPTIONS, async (t) => {
+  const cluster = new Cluster(t);
+  const nodes = await cluster.serve(2);
+  await cluster.init();
+  const page = await open(t, `http://${nodes[0].http}`);
+  await shows(page, '#health', 'Healthy');
+  for (const [node, card, finding] of [[3, '#nodes', 'node 3 is not responding'], [2, '#current-nodes', 'no leader']]) {
+    nodes[node - 1].process.kill('SIGKILL');
+    await shows(page, '#health', finding);
+    await shows(page, `${card} tbody tr:nth-child(${node})`, 'down');
+    await shows(page, `${card} tbody tr:first-child`, 'up');
+    for (const line of await page.locator('#health li').allInnerTexts()) assert.match(line, /See ".+" in docs\/ops\/runbook\.md/);
+    await shows(page, '#health', `node ${node} is not responding`);
+    await shows(page, '#health', 'start it, or repair its network');
+    await screenshots(page, `node-${node}-down`);
+  }
+});
+
+test('a team at its quota is told so, and nobody sees an outage', OPTIONS, async (t) => {
+  const { cluster, nodes, openAs } = await startTeams(t, 'max_connections = 20');
+  const clients = Array.from({ length: 19 }, (_, index) => cluster.start(`lock /ls/shop/${index} --ttl 60s ${as('shop')}`, ...HOLD));
+  await until('the holders', async () => (await cluster.run(`list /ls/shop ${as('ops')}`)).split('/ls/shop/').length > 19);
+  const shop = await openAs('shop', nodes[0]);
+  await shows(shop, '#health', /Quota reached.*cert:shop has reached max_connections = 20/);
+  await screenshots(shop, 'quota');
+  const pay = await openAs('pay', nodes[0]);
+  await shows(pay, '#health', 'Healthy');
+  await staysAvailable([shop, pay], /max_connections/);
+  clients.forEach((client) => client.stdin.end());
+  await shows(shop, '#health', 'Healthy');
+});
+
+test("a denied certificate is named, and is not another viewer's outage", OPTIONS, async (t) => {
+  const { cluster, nodes, openAs, deny } = await startTeams(t);
+  await cluster.run(`lease acquire /ls/shop/job --ttl 1h --key-file key ${as('shop')}`);
+  for (const node of nodes.slice(1)) await deny('shop', node);
+  const shop = await openAs('shop', nodes[0]);
+  await shows(shop, '#rejection', 'deny-list');
+  const pay = await openAs('pay', nodes[0]);
+  await shows(pay, '#health', /Degraded.*access settings differ/);
+  await staysAvailable([shop, pay], /refuse/);
+  const health = cluster.start(`health ${as('shop')}`);
+  assert.equal((await health.closed)[0], 3, health.output + health.errors);
+});
+
+test('a certificate that the node refuses is named as a possible cause', OPTIONS, async (t) => {
+  const { nodes, openAs, deny } = await startTeams(t);
+  const page = await openAs('shop', nodes[0]);
+  await shows(page, '#health', 'Healthy');
+  for (const node of nodes) await deny('shop', node);
+  await shows(page, '#health', /Disconnected.*refuses your certificate.*deny-list/);
+  await screenshots(page, 'refused');
+});
