@@ -245,7 +245,7 @@ fn quota_refusals_are_not_blamed_on_the_cpu() {
 
 /// Returns the first number in each column of a row of the table of sizes.
 fn documented_sizes(row: &str) -> [u32; 3] {
-    let page = include_str!("../../../../../docs/ops/requirements.md");
+    let page = include_str!("../../../../../docs/ops/capacity.md");
     let line = page.lines().find(|line| line.starts_with(&format!("| {row}"))).expect(row);
     let number = |cell: &str| cell.split_whitespace().next()?.replace(',', "").parse().ok();
     Vec::from_iter(line.split('|').skip(2).filter_map(number)).try_into().expect(row)
