@@ -1,8 +1,7 @@
-//! Reference model of the lock table, written only from `docs/reference/semantics.md`, independently of the
-//! real table.
+//! Reference model of the lock table, a second implementation of `docs/reference/semantics.md`.
 //!
 //! It follows the specification step by step with plain lists and linear scans, so that the two can be
-//! reviewed side by side. It is not optimized and computes no digest.
+//! read side by side. It is not optimized and computes no digest.
 
 mod command;
 pub mod compare;

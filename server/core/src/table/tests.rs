@@ -1,4 +1,4 @@
-//! Tests the table against `docs/reference/semantics.md`, using scripts with reviewed output and property
+//! Tests the table against `docs/reference/semantics.md`, using scripts with expected output and property
 //! tests over random entries and concurrent snapshots.
 
 mod invariants;

@@ -10,17 +10,16 @@ fn regression_seeds_have_no_violations() {
     }
 }
 
-/// Seeds that once exposed a bug in production code or in an oracle:
-/// - 7000222: an iteration's timestamp predated its inputs, so a lease started before its keep-alive was
-///   sent. Also, a leader waited forever for the only other voter, which it had removed.
-/// - 40010737: an oracle flagged an adversary for attaching a session opened with its own nonce.
-/// - 90000992: a snapshot was installed on an empty log without the required truncation.
-/// - 700001520: an oracle flagged a member's removal that was committed but not yet applied anywhere.
-/// - 930000060: a removed member discarded entries not known to be committed, and led alone under the older
-///   membership.
-/// - 960004721: the bootstrapping node died before reporting the bootstrap. A joiner reported it later, which
-///   made an oracle forget the membership changes committed in between.
-/// - 2612280762: without TCP keep-alive in the model, a half-open connection from a former peer lasted
-///   forever.
+/// Each seed was chosen to cover the situation below. The test does not check that the run reaches it, and
+/// a change to the random draws produces a different run.
+/// - 7000222: a keep-alive arrives just as an iteration reads the clock. Also, a leader removes the only
+///   other voter.
+/// - 40010737: an adversary attaches a session that was opened with its own nonce.
+/// - 90000992: a snapshot is installed on an empty log.
+/// - 700001520: a member's removal is committed, but not yet applied anywhere.
+/// - 930000060: a removed member has entries that it does not know to be committed.
+/// - 960004721: the bootstrapping node dies before it reports the bootstrap, and a joiner reports it after
+///   later membership changes.
+/// - 2612280762: a former peer leaves a half-open connection.
 const REGRESSION_SEEDS: [u64; 7] =
     [7_000_222, 40_010_737, 90_000_992, 700_001_520, 930_000_060, 960_004_721, 2_612_280_762];
