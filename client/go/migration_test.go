@@ -1,4 +1,4 @@
-// Tests the function in docs/guide/migration.md. Its callers there need other systems' clients, so they are not tested.
+// Tests the function in docs/guide/migration.md.
 
 package lockstep_test
 

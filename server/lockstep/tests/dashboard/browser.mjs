@@ -36,7 +36,7 @@ export async function open(t, url, options = {}) {
     await context.close();
     // Throwing here would skip the other hooks.
     if (problems.length > 0) process.exitCode = 1;
-    problems.forEach((problem) => console.error('browser problem:', problem));
+    for (const problem of problems) console.error('browser problem:', problem);
   });
   await page.goto(url);
   return page;

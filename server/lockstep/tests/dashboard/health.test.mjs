@@ -9,7 +9,7 @@ import { Cluster, until } from './cluster.mjs';
 
 const as = (name) => `--tls-cert certs/${name}.crt --tls-key certs/${name}.key`;
 
-/** Starts three nodes with TLS, a deny-list each, and the teams `shop` and `pay`. */
+/** Starts three nodes with TLS, a deny-list each, and the teams `shop` and `pay`. The last node takes the leadership. */
 async function startTeams(t, shopQuota = '') {
   const cluster = new Cluster(t);
   await cluster.run('cert ca test');
@@ -19,6 +19,7 @@ async function startTeams(t, shopQuota = '') {
   }
   for (const name of ['ops', 'shop', 'pay']) await cluster.run(`cert client ${name}`);
   const nodes = await cluster.serve(4, (node) => `admins = ['cert:ops']
+    leader_priority = ${node}
     tls = { ca = 'certs/ca.crt', cert = 'certs/db${node}.crt', key = 'certs/db${node}.key', deny_list = 'denied${node}' }`);
   cluster.env.LOCKSTEP_TLS_CA = 'certs/ca.crt';
   await cluster.init(as('ops'));
@@ -74,7 +75,7 @@ test('a team at its quota is told so, and nobody sees an outage', OPTIONS, async
   const pay = await openAs('pay', nodes[0]);
   await shows(pay, '#health', 'Healthy');
   await staysAvailable([shop, pay], /max_connections/);
-  clients.forEach((client) => client.stdin.end());
+  for (const client of clients) client.stdin.end();
   await shows(shop, '#health', 'Healthy');
 });
 

@@ -79,7 +79,7 @@ for (const { cells, perCell, rows, note } of [
       return cluster.start(`lock /ls/${namespace}/${index} --ttl 40s`, ...HOLD);
     });
     await shows(page, '.tiles .card:first-child dd', new RegExp(`^${holders.length}$`));
-    holders.forEach((holder) => holder.kill('SIGSTOP'));
+    for (const holder of holders) holder.kill('SIGSTOP');
     await shows(page, `#late:has(tbody tr:nth-child(${rows}):last-child) .note`, note);
     await screenshots(page, `late-${holders.length}`);
   });
@@ -98,7 +98,7 @@ test('lists of waits and namespaces say how much they omit', OPTIONS, async (t) 
     }
     await shows(page, '#waits .note', waits);
     await shows(page, '#namespaces .note', namespaces);
-    assert.equal(parseInt(await page.textContent('#waits .note')), await page.locator('#waits tbody tr').count());
+    assert.equal(parseInt(await page.textContent('#waits .note'), 10), await page.locator('#waits tbody tr').count());
   }
   await shows(page, '.tiles .card:first-child dd', /^140$/);
   // A tenant gets no row for the namespaces beyond a cell's limit.

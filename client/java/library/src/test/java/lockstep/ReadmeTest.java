@@ -181,12 +181,9 @@ class ReadmeTest {
         var arguments = new ArrayList<>(List.of("-Xlint:all,-path", "-Werror", "-cp", CLASS_PATH));
         var names = new ArrayList<String>();
         for (var program : PROGRAM.matcher(guide).results().toList()) {
-            // Curator and Redisson are not on the class path.
-            if (!program.group(1).contains("import org.")) {
-                names.add(program.group(2));
-                Path source = sources.resolve(program.group(2) + ".java");
-                arguments.add(Files.writeString(source, program.group(1)).toString());
-            }
+            names.add(program.group(2));
+            Path source = sources.resolve(program.group(2) + ".java");
+            arguments.add(Files.writeString(source, program.group(1)).toString());
         }
         assertEquals(List.of("LockedTask", "BothLocks"), names);
         assertEquals(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)));
