@@ -2,7 +2,6 @@
 {{- if $monitoring.podMonitor }}
 {{- $hosts := dict "node" (include "lockstep.clientHost" .) }}
 {{- if .Values.proxy.replicas }}
-  {{- /* A certificate may lack the names of the headless Service. */}}
   {{- $_ := set $hosts "proxy" (printf "%s-proxy.%s" (include "lockstep.name" .) (include "lockstep.domain" .)) }}
 {{- end }}
 {{- range $role, $host := $hosts }}

@@ -1,6 +1,10 @@
 {{- /* Rejects values that contradict each other or the existing volumes and StatefulSets. */}}
 
 {{- $tls := .Values.tls }}
+{{- if hasKey $tls "denyList" }}
+  {{- $error := "tls.denyList has moved to the ConfigMap that tls.denyListConfigMap names; copy its entries there before you remove it" }}
+  {{- fail (print $error ", or the denied keys work again; see \"Upgrade steps\" in docs/CHANGELOG.md") }}
+{{- end }}
 {{- if gt (list .Values.insecure (or $tls.nodeSecret $tls.proxySecret) $tls.certManager.issuerRef | compact | len) 1 }}
   {{- fail "set only one of the TLS Secrets, tls.certManager.issuerRef and insecure=true" }}
 {{- end }}

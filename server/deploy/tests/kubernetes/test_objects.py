@@ -63,6 +63,7 @@ def check_values():
         ("insecure=false,admins={cert:ops}", "set tls."),
         ("insecure=false,admins={cert:ops},tls.nodeSecret=a,tls.denyListConfigMap=c", "set tls.proxySecret"),
         ("insecure=false,admins={cert:ops},tls.nodeSecret=a,tls.proxySecret=b", "set tls.denyListConfigMap"),
+        ("insecure=false,admins={cert:ops},tls.nodeSecret=a,tls.proxySecret=b,tls.denyList={a}", "copy its entries"),
         ("insecure=false,admins={cert:ops},tls.certManager.issuerRef.name=a,tls.denyListConfigMap=c", "set tls.certManager.cluster"),
         ("insecure=false,tls.nodeSecret=a,tls.proxySecret=b", "set admins"),
         ("insecure=false,tls.nodeSecret=a,tls.proxySecret=b,admins={ops}", "admins"),

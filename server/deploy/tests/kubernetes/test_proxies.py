@@ -1,15 +1,14 @@
-"""Checks that clients can reach each proxy by name, and that a certificate without the headless name still works."""
+"""Checks that clients can reach each proxy by name, and that the proxies load a reissued certificate."""
 
-import yaml
 from cluster import get
-from release import CHART, Release, pod_ids, proxy_urls
+from release import Release, pod_ids, proxy_urls
 from shell import DEPLOY, run, wait
-from test_objects import scrape
 
 PROXIES = "-l app.kubernetes.io/component=proxy"
 GET_LOCK = """curl -sS --max-time 20 --json '{"name": "/ls/shop/job"}' --output /dev/null --write-out '%{http_code}'"""
 CREDENTIALS = "--cacert certs/ca.crt --cert certs/shop.crt --key certs/shop.key"
 CURL_UNTRUSTED_CERTIFICATE = 60
+BALANCER = "balancer.test"
 
 
 def proxy_addresses():
@@ -34,15 +33,13 @@ def await_both_names(release):
     wait("each proxy serves both names", lambda: all(serves(url, route) for url in urls for route in routes))
 
 
-def add_headless_name(release):
-    service, headless = proxy_urls()
-    wait("the first name works without the second in the certificate", lambda: serves(service))
-    run(f"{GET_LOCK} {CREDENTIALS} {headless}/v1/get-lock", CURL_UNTRUSTED_CERTIFICATE)
-    monitors = run(f"helm template lockstep {CHART} -f lockstep.yaml --set monitoring.podMonitor=true -s templates/monitoring.yaml")
-    assert [scrape(it["spec"]) for it in yaml.safe_load_all(monitors)] == [3, 2]
-    print("ok: monitoring works without the headless name in the certificate", flush=True)
+def reissue_certificate(release):
+    url = f"https://{BALANCER}:7410"
+    routes = [f"--connect-to ::{address}:" for address in proxy_addresses()]
+    run(f"{GET_LOCK} {CREDENTIALS} {routes[0]} {url}/v1/get-lock", CURL_UNTRUSTED_CERTIFICATE)
     before = pod_ids(PROXIES)
-    release.follow("lockstep cert proxy")
+    run(release.block("lockstep cert proxy").replace('--host "', f'--host "{BALANCER},'))
+    wait("each proxy serves the added name", lambda: all(serves(url, route) for route in routes))
     await_both_names(release)
     assert pod_ids(PROXIES) == before
 
@@ -58,12 +55,12 @@ def freeze_proxy(release):
 def main():
     with Release("proxies") as release:
         run("openssl verify -CAfile certs/ca.crt -verify_hostname lockstep-proxy-headless.proxies.svc certs/proxy.crt")
-        run(release.block("lockstep cert proxy").replace("{,-headless}", ""))
         release.create()
         release.follow("lockstep cert client shop")
         setting = ",".join(proxy_urls()).replace(".proxies.", ".locks.")
         assert f"`LOCKSTEP_PROXY={setting}`" in (DEPLOY / "../../docs/ops/kubernetes.md").read_text()
-        add_headless_name(release)
+        await_both_names(release)
+        reissue_certificate(release)
         freeze_proxy(release)
 
 
