@@ -492,7 +492,7 @@ def test_releases_reveal_losses_if_batches_are_refused(cluster, path, worker, na
 
 
 @batching
-def test_client_falls_back_while_the_proxy_refuses_batches(cluster, path, worker, name):
+def test_client_resumes_batches_once_they_are_no_longer_refused(cluster, path, worker, name):
     problem = {"title": "Not Found", "status": 404, "reason": "UNSUPPORTED", "detail": "unknown method"}
     refusal = Response(404, json.dumps(problem).encode(), "application/problem+json")
     path.faults["acquire-batch"] += [refusal] * 100

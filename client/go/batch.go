@@ -308,8 +308,8 @@ func (b *batcher) take(batch *request) []*batchedCall {
 	return calls
 }
 
-// A batchPause makes a client send single calls for some time after a failed batch. A proxy of an older version or a
-// load balancer may refuse all batches, and can do so in any way.
+// A batchPause makes a client send single calls for some time after a failed batch. A load balancer may refuse all
+// batches, and can do so in any way.
 type batchPause struct {
 	mu       sync.Mutex
 	duration time.Duration

@@ -99,7 +99,7 @@ func TestLostSessionIsExpiredAndThenClosed(t *testing.T) {
 	}{
 		"accepted":     {},
 		"outage":       {[]http.HandlerFunc{respond(502, ""), respond(503, `{"status":503,"reason":"NO_LEADER"}`)}, 2},
-		"old server":   {[]http.HandlerFunc{respond(404, `{"status":404,"reason":"UNSUPPORTED"}`)}, 0},
+		"unsupported":  {[]http.HandlerFunc{respond(404, `{"status":404,"reason":"UNSUPPORTED"}`)}, 0},
 		"unknown path": {[]http.HandlerFunc{respond(404, "not found")}, 0},
 		"default page": {[]http.HandlerFunc{respond(200, "<html>")}, 0},
 	} {

@@ -27,7 +27,7 @@ export interface CallOptions {
   pollMs?: number;
   /** Whether to retry all but the end of the session. A new token or policy may repair even a denial. */
   isPersistent?: boolean;
-  /** Whether to retry only an outage, and fail silently otherwise. An older proxy or a balancer may not know the call. */
+  /** Whether to retry only an outage, and fail silently otherwise. A load balancer may refuse the call. */
   isOptional?: boolean;
   /** Lets the first attempt share a request with other calls. */
   batcher?: Batcher;

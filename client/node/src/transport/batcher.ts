@@ -41,7 +41,7 @@ export class RepeatAloneError extends Error {
   }
 }
 
-/** Stops a client's batches after one has failed. An older proxy or a balancer may refuse them all, in any way. */
+/** Stops a client's batches after one has failed. A load balancer may refuse them all, in any way. */
 export class BatchPause {
   #durationMs = 0;
   #endsAtMs = 0;

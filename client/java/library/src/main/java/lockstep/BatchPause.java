@@ -3,7 +3,7 @@ package lockstep;
 import java.time.Duration;
 
 /**
- * Makes a client send single calls for some time after a failed batch. An older proxy or a balancer may refuse all
+ * Makes a client send single calls for some time after a failed batch. A load balancer may refuse all
  * batches, and can do so in any way.
  */
 final class BatchPause {
