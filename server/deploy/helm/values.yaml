@@ -49,7 +49,7 @@ admins: []
 
 networkPolicy:
   # Admit only the nodes to the peer port, and only this release and `clients` to the other ports.
-  # The policy stays until you delete it, like the nodes that it protects.
+  # Like the nodes that it protects, the policy stays until you delete it with kubectl, even if you disable this again.
   enabled: false
   # NetworkPolicy peers, such as {namespaceSelector: {matchLabels: {team: shop}}}. Include Prometheus.
   clients: []
