@@ -10,6 +10,7 @@ from pathlib import Path
 
 from guest import Guest, boot, create_network, cut_power
 from leases import Client, Load, Violation
+from record import check_recorder
 from shell import documented, run, wait
 
 INIT = documented("setup.md", "export LOCKSTEP_TLS_CA")
@@ -185,6 +186,7 @@ def main():
     set_up(guests)
     check_host_warnings(guests[2])
     initialize(guests)
+    check_recorder(guests[1], operator)
     maintain(guests)
     for signal in ["KILL", "TERM"]:
         stop_with_pending_write(guests[2], signal)
