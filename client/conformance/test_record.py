@@ -150,8 +150,8 @@ def test_record_keeps_the_second_hold_of_a_session(cluster, recorder, start):
     none = moment()
     recorder.await_answers()
 
-    answers = [[hold.get("uncertain", False) for hold in recorder.query(at)["holders"]] for at in (both, one, none)]
-    assert answers == [[False, False], [True], []]
+    answers = [sorted(hold["value"] for hold in recorder.query(at)["holders"]) for at in (both, one, none)]
+    assert answers == [["", "changed"], [""], []]
 
 
 def stopped(cluster, recorder):

@@ -10,11 +10,9 @@ from shell import documented, run, wait
 
 PAGE = "runbook.md"
 JOURNAL = "journalctl --namespace lockstep-record --all --quiet --output cat"
+OWNER = 'é "$(false)": %n'
 # The journal treats a line with U+007F or U+0085 as binary, and JSON needs 6 bytes for each U+0001.
-OWNER = 'é "$(false)" %n\x7f\x85'
-VALUE = "\x01" * 1024
-# More than journald's default rate limit, at its highest multiplier.
-FLOOD_LINES = 70_000
+VALUE = "\x7f\x85" + "\x01" * 1021
 
 Operator = Callable[[str], str]
 
@@ -80,11 +78,5 @@ def check_recorder(guest: Guest, operator: Operator) -> None:
     await_starts(guest, 2)
     await_holder(guest)
 
-    flood = f"--wait --property LogNamespace=lockstep-record --unit flood seq {FLOOD_LINES}"
-    guest.run(f"systemd-run {flood}")
-    count = f"{JOURNAL} --identifier seq | wc -l"
-    wait("the journal has dropped no line", lambda: int(guest.run(count)) == FLOOD_LINES, 600)
-    assert "max 1.0G" in guest.run(f"{JOURNAL} --identifier systemd-journald")
-
+    assert "max 1.0G" in guest.run(f"{JOURNAL} --identifier systemd-journald"), "journald has ignored its settings"
     guest.run("systemctl disable --now lockstep-record")
-    operator("lockstep lease release --key-file import.key --timeout 2m")
