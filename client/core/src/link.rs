@@ -22,7 +22,7 @@ mod tests;
 
 use std::collections::VecDeque;
 
-use lockstep_wire::frame::{Assembler, Frame, Header};
+use lockstep_wire::frame::{Assembler, Frame, FrameError, Header};
 use lockstep_wire::hello::HelloReply;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::{Event as ServerEvent, Reply};
@@ -97,8 +97,14 @@ pub enum Incoming<'f> {
 /// Why a frame ends its connection.
 #[derive(Debug)]
 enum BadFrame {
-    Undecodable(DecodeError),
+    Undecodable(String),
     Other(String),
+}
+
+impl From<DecodeError> for BadFrame {
+    fn from(error: DecodeError) -> BadFrame {
+        BadFrame::Undecodable(error.to_string())
+    }
 }
 
 /// Buffers a partial frame. It is separate from the link, so that a reply does not borrow the link.
@@ -213,6 +219,9 @@ impl<T> Link<T> {
                     self.on_ping_reply(|silence| silence.on_leader_reply(false), now);
                 }
                 return None;
+            }
+            Err(error @ (FrameError::Version(_) | FrameError::Flags(_))) => {
+                Err(BadFrame::Undecodable(error.to_string()))
             }
             Err(error) => Err(BadFrame::Other(error.to_string())),
         };
@@ -489,7 +498,7 @@ impl<T> Link<T> {
     fn on_frame<'f>(&mut self, frame: &Frame<'f>, now: Time) -> Result<Incoming<'f>, BadFrame> {
         let Header { kind, cell, correlation } = frame.header;
         if kind == kind::HELLO | kind::REPLY {
-            let reply = HelloReply::decode(frame.body).map_err(BadFrame::Undecodable)?;
+            let reply = HelloReply::decode(frame.body)?;
             // An election would have ended by then.
             let is_late = |it: &Silence| now.ms_since(it.since) >= self.dialer.pacing.silence_ms / 2;
             if self.dialer.target == Target::AnyMember
@@ -503,9 +512,9 @@ impl<T> Link<T> {
         } else if cell != self.dialer.handshake.cell {
             return Err(BadFrame::Other("received a frame for another cell".to_owned()));
         } else if kind == kind::EVENT {
-            return Ok(self.on_event(ServerEvent::decode(frame).map_err(BadFrame::Undecodable)?, now));
+            return Ok(self.on_event(ServerEvent::decode(frame)?, now));
         }
-        let reply = Reply::decode(frame).map_err(BadFrame::Undecodable)?;
+        let reply = Reply::decode(frame)?;
         if kind == kind::OPEN_STREAM | kind::REPLY {
             // A leader that has stepped down resets the stream next.
             let is_cut_off = reply.status() == Status::NoQuorum;

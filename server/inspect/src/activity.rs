@@ -205,6 +205,11 @@ impl<'a> Activity<'a> {
         self.incidents.iter().any(|incident| incident.kind.is_warning())
     }
 
+    /// Returns whether the cells have reported no incident and no namespace.
+    pub fn is_empty(&self) -> bool {
+        self.incidents.is_empty() && self.loads.is_empty()
+    }
+
     /// Returns one line per incident, and a table of the busiest `rows_max` namespaces.
     pub fn describe(&self, rows_max: usize) -> String {
         let mut lines: Vec<String> = self.incidents.iter().map(Incident::describe).collect();

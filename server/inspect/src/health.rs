@@ -430,8 +430,8 @@ pub fn advise_empty_member(member: &MemberInfo, options: &str) -> String {
 fn explain_unreadable(subject: &str, error: &Error) -> Option<(Kind, String)> {
     match error {
         Error::Undecodable { last_error, .. } => {
-            let advice = "the cluster may be serving. Check each node's `/readyz`, and use the `lockstep` of \
-                the nodes' version";
+            let advice = "the node is running. Check its `/readyz`, and run `lockstep health` with the binary of \
+                its version";
             Some((Kind::ReplyNotUnderstood, format!("{last_error}; {advice}")))
         }
         Error::Rejected { detail, .. } if status::is_refusal(error) => {

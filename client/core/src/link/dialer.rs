@@ -23,13 +23,14 @@
 mod replies;
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::ops::Range;
 
 use lockstep_wire::hello::Endpoint;
 use lockstep_wire::limit::TTL_MS_MAX;
 use lockstep_wire::policy::BearerToken;
 use lockstep_wire::rng::Rng;
-use lockstep_wire::{CellSet, Correlation, DecodeError, Lineage, NodeId, Rows, Status, Term, mutant};
+use lockstep_wire::{CellSet, Correlation, Lineage, NodeId, Rows, Status, Term, mutant};
 
 use super::address_book::AddressBook;
 use super::attempts::{Attempt, OpenAttempts, Stage};
@@ -341,7 +342,7 @@ impl Dialer {
     }
 
     /// Closes a connection that has delivered an undecodable frame.
-    pub(super) fn on_undecodable(&mut self, connection: ConnectionId, error: &DecodeError, now: Time) {
+    pub(super) fn on_undecodable(&mut self, connection: ConnectionId, error: &dyn Display, now: Time) {
         let reason = describe_undecodable(error);
         if let Some(attempt) = self.attempts.get_mut(connection) {
             let address = attempt.address.clone();

@@ -1,8 +1,9 @@
 //! What a link has found at each address. It explains a timeout, and reveals that the cluster was replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 
-use lockstep_wire::{ClusterId, DecodeError, NodeId};
+use lockstep_wire::{ClusterId, NodeId};
 
 /// Maximum length of the error description.
 const ERROR_BYTES_MAX: usize = 600;
@@ -125,7 +126,7 @@ impl History {
 }
 
 /// Describes an [`Obstacle::Undecodable`].
-pub(super) fn describe_undecodable(error: &DecodeError) -> String {
+pub(super) fn describe_undecodable(error: &dyn Display) -> String {
     format!("cannot decode the reply, which may come from another version of Lockstep ({error})")
 }
 

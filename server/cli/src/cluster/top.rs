@@ -57,7 +57,8 @@ pub(crate) async fn run(args: TopArgs) -> Result<u8, Error> {
         let mut json = activity.as_json();
         json["health"] = health.as_json();
         print(&json.to_string());
-    } else if !replies.is_empty() {
+    } else if errors.is_empty() || !activity.is_empty() {
+        // Otherwise it would claim that no namespace is in use, although one may be in an unread cell.
         print(&activity.describe(args.limit));
     }
     let causes = errors.iter().map(|(cell, error)| (*cell, error_cause(error)));

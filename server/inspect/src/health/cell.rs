@@ -53,7 +53,7 @@ pub(super) fn check(members: &StatusReplies, context: &Context<'_>) -> Vec<Findi
     let mut cell = CellFindings { findings: Vec::new(), learners };
     match status::leader(members) {
         Some(leader) => cell.check_with_leader(leader, members, grace_left_ms),
-        None if may_hide_leader(members) => {}
+        None if may_hide_leader(members) => cell.check_silent_addresses(members),
         None => cell.check_leaderless(members),
     }
     cell.check_lost_entries(members, has_all_leaders);
@@ -97,6 +97,19 @@ impl CellFindings<'_> {
         }
     }
 
+    /// Reports the nodes that sent no reply, if the leader's view of them cannot be read.
+    fn check_silent_addresses(&mut self, members: &StatusReplies) {
+        for (address, _) in
+            members.iter().filter(|(_, reply)| matches!(reply, Err(Error::Unavailable { .. })))
+        {
+            self.degraded(
+                Kind::MemberUnreachable,
+                None,
+                format!("{address} is not responding; {START_ADVICE}"),
+            );
+        }
+    }
+
     /// Reports why the cell has no leader and which members are unreachable.
     fn check_leaderless(&mut self, members: &StatusReplies) {
         if !members.is_empty()
@@ -120,6 +133,13 @@ impl CellFindings<'_> {
             );
         }
         if !members.values().any(Result::is_ok) {
+            if members.values().any(is_unreadable) {
+                self.unavailable(
+                    Kind::NoQuorum,
+                    "at most half of the nodes that were queried have responded",
+                );
+                return self.check_silent_addresses(members);
+            }
             return self.unavailable(Kind::NoResponse, "no member responded in time");
         }
         if status::is_joining(members) {
@@ -507,7 +527,7 @@ fn is_unreadable(reply: &Result<StatusInfo, Error>) -> bool {
 /// Returns whether a majority may be running, with a leader whose status this caller cannot read.
 fn may_hide_leader(members: &StatusReplies) -> bool {
     let unreadable = members.values().filter(|reply| is_unreadable(reply)).count();
-    // Without a membership, the endpoints that are down may be no members at all.
-    unreadable > 0
-        && Voters::of(members).is_none_or(|voters| voters.replies.len() + unreadable > voters.total / 2)
+    // If no reply lists the voters, the endpoints stand for them.
+    let (replies, total) = Voters::of(members).map_or((0, members.len()), |it| (it.replies.len(), it.total));
+    unreadable > 0 && replies + unreadable > total / 2
 }

@@ -118,6 +118,16 @@ fn running_nodes_that_cannot_be_read_are_not_an_outage() {
 }
 
 #[test]
+fn unreadable_node_does_not_hide_silent_endpoints() {
+    let unreadable = || Err(Error::Undecodable { operation: String::new(), last_error: "cause".to_owned() });
+    for (second, code) in [(unreadable(), 3), (no_response(), 2)] {
+        let replies = [("n1:1", unreadable()), ("n2:1", second), ("n3:1", no_response())];
+        let text = report(replies.map(|(address, reply)| (address.to_owned(), reply)).into(), code);
+        assert!(text.contains("reply not understood") && text.contains("n3:1 is not responding"), "{text}");
+    }
+}
+
+#[test]
 fn refusal_does_not_hide_a_stopped_majority() {
     let detail = "cause".to_owned();
     let refusal = Error::Rejected { operation: String::new(), status: Status::QuotaExceeded, detail };

@@ -72,6 +72,10 @@ test('a team at its quota is told so, and nobody sees an outage', OPTIONS, async
   const shop = await openAs('shop', nodes[0]);
   await shows(shop, '#health', /Quota reached.*cert:shop has reached max_connections = 20/);
   await screenshots(shop, 'quota');
+  const top = cluster.start(`top --timeout 2s ${as('shop')}`);
+  await top.closed;
+  assert.match(top.output + top.errors, /max_connections = 20/);
+  assert.doesNotMatch(top.output, /no readable namespace|unavailable:/);
   const pay = await openAs('pay', nodes[0]);
   await shows(pay, '#health', 'Healthy');
   await staysAvailable([shop, pay], /max_connections/);

@@ -67,8 +67,8 @@ fn usage_error_and_outage_have_different_exit_codes() {
     assert_eq!(cli.fails("health --cell 1", 3, "cell 1 does not exist").stdout, "");
 }
 
-/// Relays connections to `node`, and drops half of each reply to a request of the kind `changed`.
-fn relay_as_another_version(node: SocketAddr, changed: u16) -> SocketAddr {
+/// Relays connections to `node`, and changes each reply to a request of the kind `changed`.
+fn relay_as_another_version(node: SocketAddr, changed: u16, change: fn(&mut Vec<u8>)) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let relay_replies = move |mut server: TcpStream, mut client: TcpStream| {
@@ -76,10 +76,15 @@ fn relay_as_another_version(node: SocketAddr, changed: u16) -> SocketAddr {
         while let Ok(count @ 1..) = server.read(&mut buffer) {
             let (mut input, mut output) = (&buffer[..count], Vec::new());
             while let Some(reply) = assembler.next(&mut input, REPLY_FRAME_BYTES_MAX).unwrap() {
-                let divisor = if reply.header.kind == changed | kind::REPLY { 2 } else { 1 };
-                frame::encode(&mut output, reply.header, |out| {
-                    out.extend(&reply.body[..reply.body.len() / divisor])
-                });
+                let mut bytes = Vec::new();
+                frame::encode(&mut bytes, reply.header, |out| out.extend(reply.body));
+                if reply.header.kind == changed | kind::REPLY {
+                    change(&mut bytes);
+                    let (length, checksum) =
+                        (u32::try_from(bytes.len() - 8).unwrap(), crc32fast::hash(&bytes[8..]));
+                    bytes.splice(..8, [length, checksum].map(u32::to_le_bytes).concat());
+                }
+                output.extend(bytes);
             }
             _ = client.write_all(&output);
         }
@@ -101,8 +106,11 @@ fn relay_as_another_version(node: SocketAddr, changed: u16) -> SocketAddr {
 #[test]
 fn undecodable_reply_is_not_called_an_outage() {
     let cluster = Cluster::start(1);
-    for changed in [kind::HELLO, kind::MEMBERS, kind::STATUS] {
-        let cli = Cli::of(&cluster).at(&[relay_as_another_version(cluster.nodes[0].client, changed)]);
+    let shorten_body: fn(&mut Vec<u8>) = |frame| frame.truncate(frame.len().midpoint(frame::HEADER_BYTES));
+    let raise_version: fn(&mut Vec<u8>) = |frame| frame[14] += 1;
+    let kinds = [kind::HELLO, kind::MEMBERS, kind::STATUS].into_iter();
+    for (changed, change) in kinds.flat_map(|kind| [(kind, shorten_body), (kind, raise_version)]) {
+        let cli = Cli::of(&cluster).at(&[relay_as_another_version(cluster.nodes[0].client, changed, change)]);
         let stdout = await_health(&cli, "", 3, "unknown: reply not understood\n").stdout;
         assert!(stdout.contains("may come from another version") && !stdout.contains("respon"), "{stdout}");
     }

@@ -1,6 +1,6 @@
 //! Takes an attempt from its Hello, through `OpenStream`, to its adoption as the link's connection.
 
-use lockstep_wire::frame::Frame;
+use lockstep_wire::frame::{Frame, FrameError};
 use lockstep_wire::hello::HelloReply;
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
 use lockstep_wire::reply::{Event, LeaderView, Rejection, Reply};
@@ -52,6 +52,9 @@ impl Dialer {
                 if let Err(error) = self.on_frame(connection, &frame, now) {
                     self.on_undecodable(connection, &error, now);
                 }
+            }
+            Err(error @ (FrameError::Version(_) | FrameError::Flags(_))) => {
+                self.on_undecodable(connection, &error, now)
             }
             Ok(Some(_)) | Err(_) => self.on_attempt_failed(connection, NOT_A_CLIENT_PORT, now),
         }
