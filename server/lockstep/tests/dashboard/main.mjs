@@ -111,7 +111,7 @@ test('slow disks are named and logged', OPTIONS, async (t) => {
   const nodes = await cluster.serve(8, () => "io = 'epoll'");
   await cluster.init();
   const page = await open(t, `http://${nodes[0].http}`);
-  await shows(page, '#nodes tbody tr:last-child', /^3\d+\.\d+.* ms$/);
+  await shows(page, '#nodes tbody tr:last-child', /^3up\d+\.\d+.* ms$/);
   const delay = ['-f', '-e', 'trace=pwritev2', '-e', 'inject=pwritev2:delay_enter=300ms'];
   const tracers = nodes.slice(1).map((node) => spawn('strace', [...delay, '-p', node.process.pid], { stdio: 'ignore' }));
   await firstScreenShows(page, '#health', /Degraded.*node 2 takes 3\d\d ms.*node 3 takes 3\d\d ms/);
