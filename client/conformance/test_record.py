@@ -154,6 +154,20 @@ def test_record_keeps_the_second_hold_of_a_session(cluster, recorder, start):
     assert answers == [["", "changed"], [""], []]
 
 
+def test_record_recovers_from_a_slow_first_contact(cluster, recorder):
+    recorder.stop()
+    with cluster.frozen(*NODES):
+        restart = threading.Thread(target=recorder.start)
+        restart.start()
+        wait_until(lambda: recorder.count("no response from"), "the recorder has not reported the delay")
+    restart.join()
+    cluster.block(NAME)
+    held = moment(MARGIN_SECONDS)
+    recorder.await_answers()
+
+    assert recorder.holders(held) == [OWNER]
+
+
 def stopped(cluster, recorder):
     recorder.stop()
     yield
