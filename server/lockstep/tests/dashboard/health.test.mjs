@@ -65,7 +65,7 @@ test('stopped nodes are shown as down, with the next step', OPTIONS, async (t) =
   }
 });
 
-test('a team at its quota is told so, and nobody sees an outage', OPTIONS, async (t) => {
+test('a reached quota is named, and nobody sees an outage', OPTIONS, async (t) => {
   const { cluster, nodes, openAs } = await startTeams(t, 'max_connections = 20');
   const clients = Array.from({ length: 19 }, (_, index) => cluster.start(`lock /ls/shop/${index} --ttl 60s ${as('shop')}`, ...HOLD));
   await until('the holders', async () => (await cluster.run(`list /ls/shop ${as('ops')}`)).split('/ls/shop/').length > 19);
