@@ -28,7 +28,6 @@ use lockstep_client::{Credentials, Error};
 use lockstep_core::provision::delivery::InitialState;
 use lockstep_core::provision::restore::{Member, StateId, fill_order, finished_epoch, unfinished_epoch};
 use lockstep_inspect::cluster::Cluster;
-use lockstep_inspect::status::error_cause;
 use lockstep_node::format::is_empty;
 use lockstep_node::marker::is_marked;
 use lockstep_node::restore::check_levels;
@@ -264,13 +263,7 @@ impl<'a> Restore<'a> {
         } else {
             outcome.describe(self, plan)
         });
-        started.map_err(|error| Failure {
-            message: format!(
-                "every member has the state, but no leader was found in time: {}. Run `lockstep health`",
-                error_cause(&error)
-            ),
-            code: exit::NO_CLUSTER,
-        })
+        started
     }
 
     fn fill(

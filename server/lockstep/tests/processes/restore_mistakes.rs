@@ -4,7 +4,7 @@ use lockstep_wire::{CellId, ReplicaRole};
 
 use crate::cli::{Output, await_stderr};
 use crate::connection::Connection;
-use crate::support::disaster::{CHOICES, assert_grants, replace_disks, restore_line};
+use crate::support::disaster::{CHOICES, assert_grants, replace_disks, restore_line, stopped_cluster};
 use crate::support::groups::Fleet;
 use crate::{WAIT_TIMEOUT, wait_until};
 
@@ -147,4 +147,24 @@ fn restore_has_not_finished_if_another_group_is_lost() {
     fleet.wipe(2);
     let refusal = cli.eventually(&restore, 70, &format!("{} serves cell 0 in epoch 1", fleet.client(1)));
     assert!(has_steps_to_empty_nodes(&refusal), "{refusal:?}");
+}
+
+#[test]
+fn restored_policy_that_refuses_the_command_is_reported_without_a_wait() {
+    let mut fleet = stopped_cluster(3);
+    fleet.flags.clear();
+    let cli = fleet.offline();
+    let secured = cli.read("config");
+    let lines = secured.lines().filter(|line| !line.starts_with("tls") && !line.starts_with("admins"));
+    let plaintext = Vec::from_iter(lines).join("\n");
+    cli.write("config", &plaintext);
+    replace_disks(&mut fleet, &[1, 2, 3]);
+    let drill = restore_line(&fleet, 1, &format!("{CHOICES} --drill --timeout 10m"));
+    let output = cli.fails(&drill, 77, "add yourself to `admins`");
+    assert!(output.contains("restored with epoch 1") && !output.contains("no leader"), "{output:?}");
+
+    cli.write("config", &format!("admins = ['{}']\n{plaintext}", cli.ok("token create token").trim()));
+    fleet.start_nodes(&[1, 2, 3]);
+    fleet.flags = vec!["--token-file".to_owned(), "token".to_owned()];
+    assert_grants(&fleet, 1);
 }

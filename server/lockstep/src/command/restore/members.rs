@@ -9,7 +9,7 @@ use lockstep_client::admin::{EmptyNodeInfo, deliver, members_of, provision};
 use lockstep_core::provision::delivery::InitialState;
 use lockstep_core::provision::restore::Member;
 use lockstep_inspect::cluster::Cluster;
-use lockstep_inspect::status::{RETRY_INTERVAL, error_cause, find_leader};
+use lockstep_inspect::status::{RETRY_INTERVAL, error_cause, leader_of, query_until_leader};
 use lockstep_wire::provision::{DeliveredSnapshot, Delivery};
 use lockstep_wire::{CellId, Epoch, NodeId, Rows, Status};
 
@@ -171,14 +171,33 @@ pub(super) async fn send(
     }
 }
 
-/// Waits until every cell has a leader.
-pub(super) async fn await_leaders(cluster: &Cluster) -> Result<(), Error> {
+/// Waits until every cell has a leader, or the restored policy refuses the command's credentials.
+pub(super) async fn await_leaders(cluster: &Cluster) -> Result<(), Failure> {
     let deadline = Instant::now() + cluster.timeout;
     let attempt = cluster.with_timeout(TIMEOUT);
     for cell in (0..cluster.cells).map(CellId) {
-        while let Err(error) = find_leader(&attempt, cell).await {
+        loop {
+            let replies = query_until_leader(&attempt, cell).await;
+            let Err(error) = leader_of(cell, &replies) else { break };
+            let errors = replies.values().filter_map(|reply| reply.as_ref().err());
+            let refusals = Vec::from_iter(errors.filter(|error| exit::exit_code(error) == exit::DENIED));
+            if let Some(refusal) = refusals.first()
+                && refusals.len() == replies.len()
+            {
+                let message = format!(
+                    "every member has the state, but the restored cluster refuses this command: {}. Run \
+                     `lockstep health` as one of its admins. If you cannot connect as one, add yourself to \
+                     `admins` on its nodes, and restart them (see \"Principals\" in docs/ops/security.md)",
+                    error_cause(refusal)
+                );
+                return Err(Failure { message, code: exit::DENIED });
+            }
             if Instant::now() >= deadline {
-                return Err(error);
+                let message = format!(
+                    "every member has the state, but no leader was found in time: {}. Run `lockstep health`",
+                    error_cause(&error)
+                );
+                return Err(Failure { message, code: exit::NO_CLUSTER });
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
