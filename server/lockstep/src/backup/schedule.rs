@@ -36,8 +36,9 @@ use super::{EXIT_ROLLED_BACK, NO_S3};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between leadership checks during a backup.
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum delay after a failed backup.
-const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Delay after a failed backup. It doubles with each further failure, up to the maximum.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Time for a cancelled backup to abort its upload.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum duration of the listing that precedes a bootstrap.
@@ -186,6 +187,7 @@ pub(crate) fn start(config: BackupConfig, cells: u16, node: StatusHandle) -> Res
         cancelled: None,
         saved_policy_version: 0,
         policy_due: Instant::now(),
+        retry_delay: RETRY_DELAY_MIN,
     };
     scheduler.node.ingress.backups.send_replace(Some(scheduler.stats));
     let thread = std::thread::Builder::new().name("backup".to_owned());
@@ -224,6 +226,8 @@ struct Scheduler {
     saved_policy_version: u64,
     /// The earliest time at which a later version causes an attempt.
     policy_due: Instant,
+    /// The delay after the next failure.
+    retry_delay: Duration,
 }
 
 impl Scheduler {
@@ -299,6 +303,7 @@ impl Scheduler {
                     self.saved_policy_version = version;
                 }
                 self.set_error(None);
+                self.retry_delay = RETRY_DELAY_MIN;
                 let age = (UNIX_EPOCH + Duration::from_millis(self.stats.newest_ms)).elapsed();
                 period.saturating_sub(age.unwrap_or_default())
             }
@@ -309,7 +314,8 @@ impl Scheduler {
                 if is_rolled_back || !self.stats.is_rolled_back {
                     self.set_error(Some(BackupError { message, is_rolled_back }));
                 }
-                let delay = self.config.interval.min(RETRY_DELAY);
+                let delay = self.config.interval.min(self.retry_delay);
+                self.retry_delay = RETRY_DELAY_MAX.min(2 * self.retry_delay);
                 self.policy_due = Instant::now() + delay;
                 delay
             }

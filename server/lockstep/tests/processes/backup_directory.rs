@@ -140,6 +140,28 @@ fn rollback_fails_health_until_the_series_is_moved_away() {
 }
 
 #[test]
+fn failed_backup_is_retried_soon_and_then_less_often() {
+    let mut fleet = Fleet::configure(1, 1, "backup.url = 'ROOT/backups'");
+    create_location(&fleet);
+    fleet.init(1);
+    let cli = fleet.cli(1);
+    fleet.kill(1);
+    std::fs::rename(cli.path("backups"), cli.path("unmounted")).unwrap();
+    let started = Instant::now();
+    fleet.start_nodes(&[1]);
+    for count in 1..=3 {
+        wait_until("another backup fails", WAIT_TIMEOUT, || {
+            (fleet.process(1).stderr().matches("scheduled backup failed").count() >= count).then_some(())
+        });
+    }
+    assert!(started.elapsed().as_secs() >= 2 + 4);
+
+    create_location(&fleet);
+    await_backup(&cli, 0);
+    cli.eventually("health", 0, "healthy");
+}
+
+#[test]
 fn only_a_successful_backup_clears_the_rollback_alert() {
     let mut fleet = Fleet::configure(1, 1, "backup.url = 'ROOT/backups'\nbackup.interval = '1s'");
     create_location(&fleet);
