@@ -6,15 +6,13 @@ import pytest
 
 from cluster import wait_until
 from driver import libraries
-from test_handover import await_term, campaign
+from test_handover import ELECTION_ENDED, await_term, campaign
 from test_locks import LONG_TTL
 from test_situations import SLACK, warnings
 
 # Seconds for which a close may wait.
 CLOSE_WAIT = 2
 PENDING = "close is still pending"
-# Seconds after which a close logs `PENDING`.
-PENDING_AFTER = 10
 SHORT_TTL = 4
 
 
@@ -40,15 +38,25 @@ def test_block_keeps_its_lock_until_it_ends(cluster, start, name):
     assert close(worker) < CLOSE_WAIT + 2 * SLACK, "the close has waited too long"
     worker.expect_no_fence("a")
     worker.ask(f"acquire late {name}-other exclusive try", "error")
-    assert not warnings(worker, PENDING), "the warning is early"
-    # This is more than two TTLs.
-    time.sleep(PENDING_AFTER)
+    # This also shows that no second warning follows.
+    time.sleep(2.5 * SHORT_TTL)
     rival.expect_nothing("rival")
     assert fences(cluster, name) == [fence]
-    wait_until(lambda: warnings(worker, PENDING), "the pending close is not logged", 5)
     worker.send("release a")
     rival.expect("rival", "acquired", timeout=1 + SLACK)
     assert len(warnings(worker, PENDING)) == 1
+
+
+@libraries
+def test_pending_close_names_a_few_locks_before_it_returns(start, name):
+    worker = start()
+    for index in range(8):
+        worker.ask(f"run {index} {name}-{index}", "acquired")
+    worker.acquire("explicit", f"{name}-explicit")
+    close(worker)
+    worker.kill()
+    (warning,) = warnings(worker, PENDING)
+    assert 1 <= warning.count(name) <= 3 and "explicit" not in warning
 
 
 @libraries
@@ -114,6 +122,7 @@ def test_prompt_work_is_handed_over_at_once(cluster, start, name, pool, ending):
         worker.process.stdin.close()
         assert worker.process.wait(CLOSE_WAIT + 2 * SLACK) == 0
     assert not cluster.holders(name) and not pool.slots() and not pool.sessions()
+    assert not warnings(worker, PENDING) and not warnings(worker, ELECTION_ENDED)
 
 
 @libraries

@@ -9,6 +9,8 @@ from driver import LANGUAGES, Workers, libraries
 from pool import Member, moved
 from test_locks import LONG_TTL
 
+ELECTION_ENDED = "election ended"
+
 
 def campaign(worker, name, style, id="leader"):
     member = Member(worker, id)
@@ -233,3 +235,20 @@ def test_elected_leader_can_exit_the_process(start, name, style):
     leader = campaign(start(), name, style)
     await_term(leader)
     expect_exit(leader)
+
+
+@libraries
+def test_failed_work_ends_its_election_with_one_warning(cluster, start, name):
+    leader = campaign(start(), name, "prompt")
+    await_term(leader)
+    standby = campaign(start(), name, "prompt")
+    cluster.await_waiter(name)
+    leader.send("fail", 0)
+    assert "made this work fail" in leader.worker.expect(leader.id, "error").text
+    await_term(standby)
+    leader.await_warning(ELECTION_ENDED)
+    (warning,) = [line for line in leader.worker.log.read_text().splitlines() if ELECTION_ENDED in line]
+    assert name in warning and "made this work fail" in warning
+    standby.leave()
+    standby.worker.ask("close client", "closed")
+    assert not standby.warnings(ELECTION_ENDED), "a shutdown is logged as a failure"

@@ -1,4 +1,4 @@
-"""What follows a loss: the cluster records it, and an election loop campaigns again."""
+"""What follows a loss: a running block keeps its lock, the cluster records it, and an election campaigns again."""
 
 import json
 import time
@@ -7,8 +7,15 @@ import pytest
 
 from cluster import NODES, paused, wait_until
 from driver import HTTP, LANGUAGES, NATIVE, libraries, only
-from test_handover import await_term, campaign
-from test_situations import ABANDONED_AFTER, DEFAULT_TTL
+from test_closing import close, fences
+from test_handover import ELECTION_ENDED, await_term, campaign
+from test_locks import LONG_TTL
+from test_situations import ABANDONED_AFTER, DEFAULT_TTL, SLACK, warnings
+
+KEPT = "lost lock is still kept"
+# Seconds. The cluster would need almost a TTL to expire a session by itself.
+HANDOVER = DEFAULT_TTL / 2
+LOCK_DELAY = 8
 
 http_libraries = only(*(language for language in LANGUAGES if language in HTTP))
 
@@ -32,6 +39,7 @@ def test_leader_campaigns_again_if_its_stopped_work_fails(cluster, start, name, 
         cluster.operate(f"revoke {name} {first} {'--force' if cause == 'force' else ''}")
     assert await_term(leader, 2) > first
     leader.await_warning("stale fence")
+    assert not leader.warnings(ELECTION_ENDED)
 
 
 @http_libraries
@@ -75,3 +83,119 @@ def test_closed_client_records_no_expiry(cluster, start, name):
     worker.acquire("a", name)
     worker.ask("close client", "closed")
     assert await_ending(cluster, name) in ("closed", "released")
+
+
+def queue_rivals(cluster, rival, name, *ids):
+    for id in ids:
+        rival.send(f"acquire {id} {name}-{id} exclusive forever")
+        cluster.await_waiter(f"{name}-{id}")
+
+
+def expect_kept(cluster, worker, rival, name, fence):
+    """Checks that the block `slow` outlasts the expiry of a session that is not renewed, and stays lost."""
+    time.sleep(DEFAULT_TTL + 2)
+    rival.expect_nothing("slow")
+    assert fences(cluster, f"{name}-slow") == [fence]
+    worker.expect_no_fence("slow")
+
+
+def first_ending(cluster, name):
+    holds = json.loads(cluster.operate(f"history {name} --json"))["history"]["holds"]
+    return min(holds, key=lambda hold: int(hold["token"]))["reason"]
+
+
+@libraries
+def test_outage_frees_everything_but_the_lock_of_a_running_block(cluster, start, name):
+    worker = start(ttl=DEFAULT_TTL)
+    rival = start(ttl=LONG_TTL)
+    fence = int(worker.ask(f"run slow {name}-slow", "acquired").text)
+    for id in ("prompt", "medium"):
+        worker.ask(f"run {id} {name}-{id}", "acquired")
+    worker.acquire("explicit", f"{name}-explicit")
+    worker.acquire("delayed", f"{name}-delayed", limits=f"lock-delay:{LOCK_DELAY * 1000}")
+    await_term(campaign(worker, f"{name}-election", "stubborn"))
+    rival.acquire("busy", f"{name}-busy")
+    queue_rivals(cluster, worker, name, "busy")
+    queue_rivals(cluster, rival, name, "slow", "medium", "prompt", "explicit", "delayed", "election")
+
+    with cluster.killed(*NODES):
+        worker.expect("explicit", "lost")
+        for id in ("slow", "medium"):
+            worker.expect_no_fence(id)
+        worker.ask("release prompt", "error")
+    returned_at = time.monotonic()
+    for id in ("prompt", "explicit", "election"):
+        rival.expect(id, "acquired", timeout=HANDOVER)
+    rival.release("busy")
+    worker.expect("busy", "acquired", timeout=HANDOVER)
+    rival.expect_nothing("medium")
+    worker.ask("release medium", "error")
+    rival.expect("medium", "acquired", timeout=1 + SLACK)
+    rival.expect("delayed", "acquired", timeout=LOCK_DELAY + HANDOVER)
+    assert time.monotonic() - returned_at >= LOCK_DELAY, "the lock-delay was cut short"
+
+    expect_kept(cluster, worker, rival, name, fence)
+    assert [line for line in warnings(worker, KEPT) if f"{name}-slow" in line] and len(warnings(worker, KEPT)) == 1
+    worker.ask("release slow", "error")
+    # A program may exit as soon as its block has returned.
+    worker.kill()
+    rival.expect("slow", "acquired", timeout=1 + SLACK)
+    if worker.language in HTTP:
+        assert first_ending(cluster, f"{name}-slow") == "expired"
+
+
+@libraries
+@pytest.mark.parametrize("first", ["close", "loss"])
+def test_block_keeps_its_lock_if_its_client_is_closed_in_an_outage(cluster, start, name, first):
+    worker = start(ttl=DEFAULT_TTL)
+    rival = start(ttl=LONG_TTL)
+    fence = int(worker.ask(f"run slow {name}-slow", "acquired").text)
+    worker.acquire("explicit", f"{name}-explicit")
+    queue_rivals(cluster, rival, name, "slow", "explicit")
+    with cluster.frozen(*NODES):
+        if first == "loss":
+            worker.expect("explicit", "lost")
+            worker.expect_no_fence("slow")
+        close(worker)
+        if first == "close":
+            time.sleep(DEFAULT_TTL)
+    rival.expect("explicit", "acquired", timeout=HANDOVER)
+    expect_kept(cluster, worker, rival, name, fence)
+    worker.send("release slow")
+    rival.expect("slow", "acquired", timeout=1 + SLACK)
+    if worker.language in HTTP:
+        assert (first_ending(cluster, f"{name}-slow") == "expired") == (first == "loss")
+
+
+@libraries
+def test_block_that_stops_in_the_outage_is_handed_over_at_once(cluster, start, name):
+    worker = start(ttl=DEFAULT_TTL)
+    worker.ask(f"run a {name}", "acquired")
+    worker.acquire("explicit", f"{name}-explicit")
+    with cluster.killed(*NODES):
+        worker.expect("explicit", "lost")
+        worker.expect_no_fence("a")
+        worker.ask("release a", "error", timeout=1 + SLACK)
+    cluster.await_health()
+    wait_until(lambda: not cluster.holders(name), "the handover is slow", HANDOVER)
+    if worker.language in HTTP:
+        assert await_ending(cluster, name) == await_ending(cluster, f"{name}-explicit") == "expired"
+    assert not warnings(worker, KEPT)
+
+
+@libraries
+def test_lock_delay_of_a_kept_lock_starts_when_its_block_ends(cluster, start, name):
+    worker = start(ttl=DEFAULT_TTL)
+    rival = start(ttl=LONG_TTL)
+    fence = int(worker.ask(f"run slow {name}-slow lock-delay:3000", "acquired").text)
+    worker.acquire("explicit", f"{name}-explicit")
+    queue_rivals(cluster, rival, name, "slow", "explicit")
+    with cluster.frozen(*NODES):
+        worker.expect("explicit", "lost")
+        worker.expect_no_fence("slow")
+    rival.expect("explicit", "acquired", timeout=HANDOVER)
+    expect_kept(cluster, worker, rival, name, fence)
+    ended_at = time.monotonic()
+    worker.ask("release slow", "error")
+    rival.expect("slow", "acquired", timeout=3 + 2)
+    assert time.monotonic() - ended_at >= 3, "the lock-delay was cut short"

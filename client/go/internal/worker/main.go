@@ -161,7 +161,7 @@ func (t *task) run(command string, arguments []string) {
 	case "observe":
 		t.observe(arguments[0])
 	case "run":
-		t.report("released", t.client.Do(t.ctx, arguments[0], t.work))
+		t.report("released", t.client.Do(t.ctx, arguments[0], t.work, limitOptions(arguments[1:])...))
 	case "acquire-all":
 		t.acquireAll(arguments[0], arguments[1:])
 	case "get":
