@@ -47,15 +47,15 @@ type claimReply struct {
 // [Client.Acquire] or of the work.
 //
 // The lock stays held until the work returns, so it can clean up after ctx has ended. [Client.Close] stops the work like
-// a loss, with an error that also matches [ErrClosed], but the cluster keeps the lock until the work returns. Do waits
-// up to 2 s for the release, which then continues in the background.
+// a loss, with an error that also matches [ErrClosed]. The client never frees the lock under the work, even after a close
+// or a loss. Do waits up to 2 s for the release, which then continues in the background.
 func (c *Client) Do(ctx context.Context, name string, work func(context.Context, *Lock) error, options ...Option) error {
 	// The lock is always released, so it needs no handle with a finalizer.
 	lock, err := c.acquire(ctx, name, newSettings(options), c.acquireInSession)
 	if err != nil {
 		return err
 	}
-	return run(ctx, lock, work, lock)
+	return run(ctx, lock, keeping(work, lock), lock)
 }
 
 // A guard is a Lock or a LockSet.

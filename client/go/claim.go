@@ -7,6 +7,7 @@ import (
 	"errors"
 	"sync"
 	"sync/atomic"
+	"time"
 )
 
 var (
@@ -15,13 +16,16 @@ var (
 )
 
 type claim struct {
-	session      *session
-	requestID    uint64
-	isExclusive  bool
-	hasLockDelay bool
-	lock         *Lock
+	session     *session
+	requestID   uint64
+	isExclusive bool
+	lockDelay   time.Duration
+	lock        *Lock
 	// hasBlock means that a block releases the lock. It does not change once the client is closed.
 	hasBlock bool
+	// isKept means that running work keeps the lock after a loss. freeOnce releases it in a session that is lost.
+	isKept   atomic.Bool
+	freeOnce sync.Once
 	// changes is the counter as of which the lock's state is known. It starts at the value before the acquire, so
 	// that a revoke that overtakes the grant's reply is noticed too.
 	changes      uint64
@@ -30,8 +34,8 @@ type claim struct {
 
 // acquire makes one acquire, and cancels it unless it returns the lock. It takes over the caller's reservation.
 func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
-	c := &claim{session: s, isExclusive: r.isExclusive, hasLockDelay: r.hasLockDelay}
-	if c.hasLockDelay {
+	c := &claim{session: s, isExclusive: r.isExclusive, lockDelay: r.lockDelay}
+	if c.lockDelay != 0 {
 		s.delayedClaims.Add(1)
 	}
 	ctx, cancel := join(ctx, s.ctx)
@@ -39,7 +43,7 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 	grant, err := c.request(ctx, r)
 	if err == nil {
 		c.lock = newLock(s.client, r.name, grant, c, errMaxHold)
-		c.lock.hasLockDelay = r.hasLockDelay
+		c.lock.hasLockDelay = r.lockDelay != 0
 		c.lock.life.confirm = func() { c.confirm(r) }
 		c.lock.sendRelease = c.release
 		err = c.add()
@@ -50,10 +54,13 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 
 	if !r.needsCancel(err) || reasonOf(err) == "STALE_REQUEST" {
 		c.forget()
-	} else if !s.endIfClosed() { // Otherwise the close of the session cancels the acquire.
-		r.cancelled = make(chan struct{})
+	} else if s.endIfClosed() {
+		r.cancelled = s.unclosed.Done() // The close of the session cancels the acquire.
+	} else {
+		cancelled := make(chan struct{})
+		r.cancelled = cancelled
 		s.client.spawn(func() {
-			defer close(r.cancelled)
+			defer close(cancelled)
 			_ = c.drop(&request{method: methodCancel, name: r.name, body: fields{}}, nil)
 		})
 	}
@@ -152,7 +159,7 @@ func (c *claim) onEnded() {
 
 // forget frees the reservation of a claim that the cluster is known not to have.
 func (c *claim) forget() {
-	if c.hasLockDelay {
+	if c.lockDelay != 0 {
 		c.session.delayedClaims.Add(-1)
 	}
 	c.session.client.unreserve(c.session)
@@ -186,7 +193,14 @@ func (c *claim) release() error {
 	if ended == errSessionEnded {
 		return errHoldEnded
 	}
-	if ended != nil || !c.remove() {
+	if ended != nil {
+		return nil
+	}
+	return c.sendRelease()
+}
+
+func (c *claim) sendRelease() error {
+	if !c.remove() {
 		return nil
 	}
 	r := &request{method: methodRelease, name: c.lock.name, body: fields{"name": c.lock.name, "token": c.lock.token}}
@@ -213,10 +227,10 @@ func (c *claim) drop(r *request, reply any) error {
 			c.forget()
 			return nil
 		}
-		if s.err() != nil || s.releasing.Err() != nil {
+		if endsSession(err) || s.releasing.Err() != nil {
 			return err
 		}
-		s.client.transport.onRetry(s.ctx, r, err)
-		sleep(s.ctx, s.ttl/3)
+		s.client.transport.onRetry(s.releasing, r, err)
+		sleep(s.releasing, s.ttl/3)
 	}
 }

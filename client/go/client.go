@@ -36,9 +36,10 @@ type Client struct {
 	// open ends when Close is called. cleanup ends when the close finishes, so that renewals and releases can still be sent.
 	open, cleanup       context.Context
 	endOpen, endCleanup context.CancelCauseFunc
-	// After Close, blocksEnded is closed once no block is running, and closed once closeErr is set.
-	blocksEnded, closed chan struct{}
-	closeErr            error
+	// closed is closed once closeErr is set.
+	closed             chan struct{}
+	closeErr           error
+	warnOfPendingClose sync.Once
 
 	mu         sync.Mutex
 	namespaces map[string]*namespace
@@ -46,6 +47,8 @@ type Client struct {
 	tasks sync.WaitGroup
 	// blocks counts the running blocks. Only beginBlock may raise it.
 	blocks sync.WaitGroup
+	// running has the first lock of each of them.
+	running map[*Lock]struct{}
 }
 
 // New returns a client, which connects on first use. It fails with [ErrInvalid] if a setting or file is unusable.
@@ -63,7 +66,7 @@ func New(config Config) (*Client, error) {
 		reporter:    reporter{config.Listener, config.Logger},
 		callTimeout: config.CallTimeout,
 		holds:       holdIndex{locks: map[holdKey]map[*lockState]*Lock{}},
-		blocksEnded: make(chan struct{}),
+		running:     map[*Lock]struct{}{},
 		closed:      make(chan struct{}),
 		namespaces:  map[string]*namespace{},
 	}

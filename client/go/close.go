@@ -7,7 +7,6 @@ package lockstep
 import (
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 )
@@ -15,8 +14,8 @@ import (
 const (
 	// closeTimeout limits how long Close waits, and how long the client waits for the cluster after its last block.
 	closeTimeout = 2 * time.Second
-	// closeWarningDelay is how long a close may be pending without a warning.
-	closeWarningDelay = 10 * time.Second
+	// warningNamesMax limits the locks that a warning names.
+	warningNamesMax = 3
 )
 
 var (
@@ -30,9 +29,10 @@ var (
 // [Client.Partitions] is cancelled, and the cluster keeps each of its locks until that work has returned. If a lock with a
 // [LockDelay] is past its deadline or in a lost set, the locks of its session are left to expire.
 //
-// Close waits up to 2 s. If work is still running then, it returns [context.DeadlineExceeded], and the close continues in
-// the background. If the cluster has not confirmed, it returns [ErrUnavailable]. A lock that the client does not release
-// expires with its session. Calling Close again waits for the same close, and returns nil if that had already finished.
+// Close waits up to 2 s. If work is still running then, it logs a warning and returns [context.DeadlineExceeded], and the
+// close continues in the background. If the cluster has not confirmed, it returns [ErrUnavailable]. A lock that the client
+// does not release expires with its session. Calling Close again waits for the same close, and returns nil if that had
+// already finished.
 func (c *Client) Close() error {
 	defer c.logger.Flush()
 	if isDone(c.closed) {
@@ -50,22 +50,39 @@ func (c *Client) Close() error {
 		return c.closeErr
 	case <-time.After(closeTimeout):
 	}
-	if !isDone(c.blocksEnded) {
-		return errClosePending
+	names := c.runningNames()
+	if len(names) == 0 {
+		return errCloseUnconfirmed
 	}
-	return errCloseUnconfirmed
+	c.warnOfPendingClose.Do(func() {
+		c.logger.Warn("lockstep: close is still pending after 2 s; work must return when its context ends, "+
+			"and keeps its locks until then", "names", firstNames(names))
+	})
+	return errClosePending
+}
+
+// runningNames returns the first lock of each running block.
+func (c *Client) runningNames() []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var names []string
+	for lock := range c.running {
+		names = append(names, lock.name)
+	}
+	return names
+}
+
+// firstNames returns a few of the names, for a warning.
+func firstNames(names []string) []string {
+	slices.Sort(names)
+	names = slices.Compact(names)
+	return names[:min(len(names), warningNamesMax)]
 }
 
 // finishClose waits for the blocks and then for the cluster, and closes the connections.
 func (c *Client) finishClose() {
 	defer close(c.closed)
-	warning := time.AfterFunc(closeWarningDelay, func() {
-		c.logger.Warn("lockstep: close is still pending after 10 s; work must return when its context ends, " +
-			"and keeps its locks until then")
-	})
-	defer warning.Stop()
 	c.blocks.Wait()
-	close(c.blocksEnded)
 
 	timeout := time.AfterFunc(closeTimeout, func() { c.endCleanup(ErrClosed) })
 	c.tasks.Wait()
@@ -84,6 +101,7 @@ func (c *Client) beginBlock(locks ...*Lock) bool {
 		return false
 	}
 	c.blocks.Add(1)
+	c.running[locks[0]] = struct{}{}
 	for _, lock := range locks {
 		lock.claim.hasBlock = true
 		lock.claim.session.blocks++
@@ -93,6 +111,9 @@ func (c *Client) beginBlock(locks ...*Lock) bool {
 
 // endBlock calls release, and keeps the sessions open meanwhile. Ending a session would abandon the release.
 func (c *Client) endBlock(release func(), locks ...*Lock) {
+	c.mu.Lock()
+	delete(c.running, locks[0])
+	c.mu.Unlock()
 	c.blocks.Done()
 	defer func() {
 		c.mu.Lock()
@@ -130,10 +151,7 @@ func (s *session) onClientClosed() {
 	if s.isPrivate {
 		return
 	}
-	s.mu.Lock()
-	claims := slices.Collect(maps.Values(s.locks))
-	s.mu.Unlock()
-	for _, claim := range claims {
+	for _, claim := range s.listClaims() {
 		if !claim.hasBlock {
 			claim.lock.giveUp(func(error) {})
 		}

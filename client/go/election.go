@@ -22,8 +22,9 @@ const campaignDelay = 100 * time.Millisecond
 //
 // Ending ctx is a graceful shutdown: Lead waits up to 2 s for the cluster to confirm its release, or the end of its
 // campaign. It then returns nil, unless the work fails with an error other than the context's.
-// If the work returns during its term, Lead resigns and returns its result, unless that is the error of
-// [Lock.Fence] after a suspend: then it campaigns again. It also fails like [Client.Acquire].
+// If the work returns during its term, Lead resigns, logs any failure, and returns the result, unless that is the error of
+// [Lock.Fence] after a suspend: then it campaigns again. It also fails like [Client.Acquire], and waits up to 2 s for the
+// end of its campaign before it returns [ErrClosed].
 func (c *Client) Lead(ctx context.Context, name, value string, work func(context.Context, *Lock) error, options ...Option) error {
 	options = append(slices.Clone(options), Value(value))
 	for {
@@ -51,6 +52,10 @@ func (c *Client) Lead(ctx context.Context, name, value string, work func(context
 		}
 		isLost := elected.loss() != nil || elected.isLostAtRelease.Load()
 		if !isLost && elected.releaseRequested.Err() == nil && !errors.Is(workErr, errUnconfirmed) {
+			if workErr != nil && !errors.Is(workErr, context.Canceled) {
+				c.logger.WarnContext(ctx, "lockstep: election ended, because the leader's work failed", "name", name, "error", workErr)
+				c.logger.Flush()
+			}
 			return err
 		}
 		// The next acquire of a closed client fails at once.
@@ -61,16 +66,16 @@ func (c *Client) Lead(ctx context.Context, name, value string, work func(context
 	}
 }
 
-// campaign is like Acquire, but waits briefly for its cancel if ctx ends. The process may be about to exit, and a wait
-// that it left in the queue would win the next election.
+// campaign is like Acquire, but waits briefly for its cancel if ctx ends or the client is closed. The process may be about
+// to exit, and a wait that it left in the queue would win the next election.
 func (c *Client) campaign(ctx context.Context, name string, options []Option) (*Lock, error) {
-	var cancelled chan struct{}
+	var cancelled <-chan struct{}
 	lock, err := c.acquire(ctx, name, newSettings(options), func(ctx context.Context, namespace string, r *request) (*Lock, error) {
 		lock, err := c.acquireInSession(ctx, namespace, r)
 		cancelled = r.cancelled
 		return lock, err
 	})
-	if cancelled != nil && ctx.Err() != nil {
+	if cancelled != nil && (ctx.Err() != nil || c.open.Err() != nil) {
 		select {
 		case <-cancelled:
 		case <-time.After(releaseTimeout):

@@ -139,7 +139,23 @@ func TestSessionThatIsLostAfterACloseIsOnlyClosed(t *testing.T) {
 	b.client.Do(background, "/ls/test/closed", func(context.Context, *lockstep.Lock) error {
 		b.isDown.Store(true)
 		b.client.Close()
-		b.expectEnding(t, 0, 0)
+		select {
+		case method := <-b.endings:
+			t.Fatalf("got %s while the block was running", method)
+		case <-time.After(time.Second):
+		}
 		return nil
 	})
+	b.expectEnding(t, 0, 0)
+}
+
+func TestSessionThatIsClosedAfterALossIsExpired(t *testing.T) {
+	b := startBalancer(t, respond(502, ""))
+	b.client.Do(background, "/ls/test/lost", func(ctx context.Context, _ *lockstep.Lock) error {
+		b.isDown.Store(true)
+		<-ctx.Done()
+		return nil
+	})
+	b.client.Close()
+	b.expectEnding(t, 2, 1)
 }

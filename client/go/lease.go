@@ -55,7 +55,7 @@ func (c *Client) acquireLease(ctx context.Context, r *request, ttl time.Duration
 	var lease *Lease
 	grant, err := poll(ctx, c.transport.call, r)
 	if err == nil {
-		lease, err = c.newLease(r.name, key, grant, r.hasLockDelay)
+		lease, err = c.newLease(r.name, key, grant, r.lockDelay != 0)
 	}
 	if err != nil && r.needsCancel(err) {
 		c.spawn(func() { _ = c.releaseLease(r.name, key, ttl) })

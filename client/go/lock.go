@@ -238,7 +238,9 @@ func (l *Lock) startRelease() {
 	l.releaseOnce.Do(func() {
 		mustReport = l.takeReport()
 		l.markReleased()
-		l.giveUp(l.finishRelease)
+		if l.claim == nil || !l.claim.releaseKept(l.finishRelease) {
+			l.giveUp(l.finishRelease)
+		}
 	})
 	if mustReport {
 		l.reportEnd()

@@ -23,7 +23,7 @@ func (c *Client) DoAll(ctx context.Context, names []string, work func(context.Co
 	if err != nil {
 		return err
 	}
-	return run(ctx, &LockSet{locks: set.locks, state: set}, work, set.locks...)
+	return run(ctx, &LockSet{locks: set.locks, state: set}, keeping(work, set.locks...), set.locks...)
 }
 
 // AcquireAll acquires all of the named locks, or none. It takes them one at a time in byte order, as the clients for

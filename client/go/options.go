@@ -129,7 +129,7 @@ func (s settings) request(name string) *request {
 		name:          name,
 		body:          body,
 		isLongPoll:    s.waitUntil.remaining() > 0,
-		hasLockDelay:  s.lockDelay != 0,
+		lockDelay:     s.lockDelay,
 		isExclusive:   s.mode == "MODE_EXCLUSIVE",
 		isShared:      s.mode == "MODE_SHARED",
 		quotaDeadline: s.waitUntil,

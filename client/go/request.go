@@ -106,8 +106,8 @@ type request struct {
 	name string
 	// isLongPoll means that the proxy may delay its response on purpose.
 	isLongPoll bool
-	// hasLockDelay means that this is an acquire with a lock-delay.
-	hasLockDelay bool
+	// lockDelay is that of an acquire.
+	lockDelay time.Duration
 	// isExclusive means that this is an acquire of an exclusive lock.
 	isExclusive bool
 	// isShared means that this is an acquire of a reader lock.
@@ -135,7 +135,7 @@ type request struct {
 	// graceLeft is the rest of the grace period that made an acquire fail with ErrBusy, or 0.
 	graceLeft time.Duration
 	// cancelled is nil unless a failed acquire is being cancelled, and is closed when that has ended.
-	cancelled chan struct{}
+	cancelled <-chan struct{}
 }
 
 func (r *request) isSent() bool { return !r.sentAt.Monotonic.IsZero() }

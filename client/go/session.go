@@ -6,6 +6,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -33,10 +35,16 @@ type session struct {
 	acquires, releases *batcher
 	// renewed signals a successful keep-alive.
 	renewed chan struct{}
-	// releasing ends with the session, or a little later if the cluster ended it. Each release that is in flight can
-	// then learn from its own reply whether it came too late.
+	// releasing ends with the session and the blocks that keep it, or a little later if the cluster ended it. Each release
+	// that is in flight can then learn from its own reply whether it came too late.
 	releasing    context.Context
 	endReleasing context.CancelFunc
+	// keeping ends with the last block of a lost session, and unclosed when close returns.
+	keeping, unclosed    context.Context
+	endKeeping, onClosed context.CancelFunc
+	isRenewedAfterLoss   atomic.Bool
+	// hasEndedFirst means that the session ended before the client was closed.
+	hasEndedFirst atomic.Bool
 
 	// claims counts the holds, waits, and unconfirmed releases and cancels. The client's mutex guards it and usedAt.
 	claims int
@@ -89,6 +97,9 @@ func (c *Client) openSession(ctx context.Context, r *request) (*session, error) 
 		pending:   map[string]pendingAcquires{},
 	}
 	s.releasing, s.endReleasing = context.WithCancel(c.cleanup)
+	s.keeping, s.endKeeping = context.WithCancel(s.releasing)
+	s.unclosed, s.onClosed = context.WithCancel(context.Background())
+	s.onEnd = func(error) { s.hasEndedFirst.Store(!isDone(c.open.Done())) }
 	s.window = newWindow(s.barrier)
 	s.confirm = s.renew
 	s.setbacks = &c.setbacks
@@ -110,15 +121,13 @@ func (c *Client) openPrivateSession(ctx context.Context, namespace string) (*ses
 		return nil, nil, err
 	}
 	s.isPrivate = true
-	unclosed, onClosed := context.WithCancel(context.Background())
 	c.spawn(func() {
-		defer onClosed()
 		s.keepAlive()
 		s.close()
 	})
 	return s, func() {
 		s.end(ErrReleased)
-		sleep(unclosed, closeTimeout)
+		sleep(s.unclosed, closeTimeout)
 	}, nil
 }
 
@@ -249,33 +258,45 @@ func (s *session) readClaims(ctx context.Context) ([]claimState, error) {
 // would keep its locks for about a TTL after the outage.
 const closeRetryMax = time.Hour
 
-// close ends the session in the cluster, which frees its locks and waits at once.
+// close ends the session in the cluster, which frees its locks and waits at once. A lost one first waits for its blocks.
 func (s *session) close() {
+	defer s.onClosed()
 	s.end(ErrClosed) // Stops the timer, which the end of the client's context does not.
+	s.loseLocks()
+	if s.err() == s.expired {
+		s.keepForBlocks()
+	}
 	if s.err() == errSessionEnded {
 		time.AfterFunc(releaseTimeout, s.endReleasing)
 	} else {
 		s.endReleasing()
 	}
-	s.loseLocks()
-	if s.mustExpire() {
-		return
-	}
 	ctx, cancel := context.WithTimeout(s.client.cleanup, closeRetryMax)
 	defer cancel()
+	if s.mustExpire() {
+		// The renewals have postponed the expiry, and with it the start of the lock-delay.
+		if s.isRenewedAfterLoss.Load() {
+			s.expire(ctx)
+		}
+		return
+	}
 	// An expiry would start the lock-delay of a lock that was released in time, or whose grant was never used.
-	if s.err() == s.expired && s.delayedClaims.Load() == 0 {
+	if s.err() == s.expired && s.hasEndedFirst.Load() && s.delayedClaims.Load() == 0 {
 		s.expire(ctx)
 	}
 	// After a failure, the session expires instead.
 	_ = s.call(ctx, &request{method: methodCloseSession, name: s.namespace, body: fields{}}, nil)
 }
 
-// expire has the cluster record the session's locks as expired, and not as closed. It gives up if the client is closed.
+// expire has the cluster record the session's locks as expired, and not as closed.
 func (s *session) expire(ctx context.Context) {
-	ctx, cancel := join(ctx, s.client.open)
-	defer cancel()
 	_ = s.call(ctx, &request{method: methodExpireSession, name: s.namespace, body: fields{}, isOptional: true}, nil)
+}
+
+func (s *session) listClaims() []*claim {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Collect(maps.Values(s.locks))
 }
 
 // mustExpire reports whether closing the session would cancel the lock-delay of a lost lock or set.
