@@ -2,16 +2,20 @@
 
 import contextlib
 import time
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from application import TTL
-from cluster import NODES, wait_until
+from cluster import NODES, Cluster, wait_until
 from test_host import IDLE_SECONDS, without_descriptors, without_threads
+from test_losses import await_ending
 
 # After the TTL, a grace period of 45 s and one call timeout, a session can no longer be waited in.
 LONG_OUTAGE = 70
 UNAVAILABLE = 69
+LOST = 76
 
 
 @pytest.mark.parametrize("command", ["lock", "elect"])
@@ -72,3 +76,43 @@ def test_command_starts_after_a_shortage_at_its_grant(cluster, name, shortage):
             unblock()
             time.sleep(2)
         assert waiter.wait(TTL) == 3
+
+
+@contextlib.contextmanager
+def holding(cluster: Cluster, arguments: str, signals: Path, shutdown: str) -> Iterator[None]:
+    """Runs a command that adds a line to `signals` for each SIGTERM, and then runs `shutdown`. It must lose its lock."""
+    script = f'trap "echo >> {signals}; {shutdown}" TERM; : > {signals}; for _ in $(seq 600); do sleep 0.1; done'
+    with cluster.running(f"{arguments} --ttl 15s", f"sh -c '{script}'") as holder:
+        wait_until(signals.exists, "the command has not started")
+        yield
+        assert holder.wait(30) == LOST
+
+
+# During the slow shutdown, the session is renewed again.
+@pytest.mark.parametrize("shutdown", ["exit", "sleep 2.5; exit"], ids=["quick", "slow"])
+@pytest.mark.parametrize("command", ["lock", "elect"])
+def test_missed_renewal_is_recorded_as_expired(
+    cluster: Cluster, name: str, tmp_path: Path, command: str, shutdown: str
+) -> None:
+    signals = tmp_path / "signals"
+    with holding(cluster, f"{command} {name}", signals, shutdown), cluster.frozen(*NODES):
+        wait_until(signals.read_text, "the command is not stopped")
+    assert await_ending(cluster, name) == "expired"
+
+
+def test_max_hold_is_not_recorded_as_expired(cluster: Cluster, name: str, tmp_path: Path) -> None:
+    with holding(cluster, f"lock {name} --max-hold 5s", tmp_path / "signals", "exit"):
+        pass
+    assert await_ending(cluster, name) == "released"
+
+
+def test_missed_renewal_after_a_request_to_release_is_not_recorded_as_expired(
+    cluster: Cluster, name: str, tmp_path: Path
+) -> None:
+    signals = tmp_path / "signals"
+    with holding(cluster, f"lock {name}", signals, f"[ \\$(wc -l < {signals}) = 1 ] || exit"):
+        cluster.operate(f"revoke {name} {cluster.holders(name)[0]['token']}")
+        wait_until(signals.read_text, "the command is not asked to stop")
+        with cluster.frozen(*NODES):
+            wait_until(lambda: signals.read_text() == "\n\n", "the command is not stopped")
+    assert await_ending(cluster, name) == "released"

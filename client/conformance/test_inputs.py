@@ -29,6 +29,8 @@ MEMORY_LIMIT = ["prlimit", f"--data={1 << 30}", "--core=0"]
 TOO_LARGE = "larger than 4 MiB"
 BAD_ADDRESS = "(?i)host:port"
 CERTIFICATE = {"TLS_CERT": "certs/app.crt", "TLS_KEY": "certs/app.key"}
+# In a certificate's path, curl takes a colon for the start of a password, and a backslash for an escape.
+ODD_PATH = r"forms/12:00\:a\\b"
 
 
 @dataclass(frozen=True)
@@ -75,6 +77,9 @@ TABLE = {
     "ca-issuing-intermediate": Row({"TLS_CA": "chain/issuing.crt"}),
     "ca-sibling-intermediate": Row({"TLS_CA": "chain/sibling.crt"}, refusal="(?i)certif", is_timed=True),
     "ca-intermediate-below-the-issuer": Row({"TLS_CA": "chain/below.crt"}, refusal="(?i)certif", is_timed=True),
+    "certificate-path-colon": Row({"TOKEN_FILE": None, "TLS_CERT": f"{ODD_PATH}.crt", "TLS_KEY": f"{ODD_PATH}.key"}),
+    "key-encrypted": Row({**CERTIFICATE, "TLS_KEY": "forms/pkcs8.pem"}, refusal="(?i)key"),
+    "key-encrypted-traditional": Row({**CERTIFICATE, "TLS_KEY": "forms/traditional.pem"}, refusal="(?i)key"),
     "proxy-cr": proxy("{proxy}\r"),
     "proxy-whitespace": proxy("\t{proxy}\r\n, https://{proxy} \r\n"),
     "proxy-double-quotes": proxy('"{proxy}"', refusal="{proxy}"),
@@ -123,13 +128,25 @@ def intermediates(shared_cluster: Cluster) -> None:
 
 
 @pytest.fixture(scope="module")
+def key_forms(shared_cluster: Cluster) -> None:
+    """Fills `forms` with copies of the application's certificate and key, and with encrypted forms of that key."""
+    directory = shared_cluster.directory
+    (directory / "forms").mkdir(exist_ok=True)
+    for kind in ("crt", "key"):
+        shared_cluster.install(f"{ODD_PATH}.{kind}", f"certs/app.{kind}")
+    for output in ("-out forms/pkcs8.pem", "-out forms/traditional.pem -traditional"):
+        command = f"openssl pkey -in certs/app.key -aes256 -passout pass:secret {output}"
+        subprocess.run(command.split(), cwd=directory, check=True)
+
+
+@pytest.fixture(scope="module")
 def plaintext_proxy(shared_cluster: Cluster) -> Iterator[str]:
     with Balancer(shared_cluster) as balancer:
         yield balancer.address
 
 
 @pytest.fixture
-def values(cluster: Cluster, intermediates: None, plaintext_proxy: str) -> Iterator[dict[str, str]]:
+def values(cluster: Cluster, intermediates: None, key_forms: None, plaintext_proxy: str) -> Iterator[dict[str, str]]:
     token = (cluster.directory / "app.token").read_text().strip()
     reader, writer = os.pipe()
     os.write(writer, token.encode())

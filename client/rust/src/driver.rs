@@ -315,6 +315,7 @@ impl Driver {
                 self.register_reply(call, Some(reply), operation);
             }
             Command::Close { session, reply } => self.close(session, reply),
+            Command::ReportLoss { session } => self.core.report_loss(session, now),
             Command::Watch(id, command) => self.watches.on_command(id, command, &mut self.core, now),
             Command::LastError { reply } => drop(reply.send(Ok(self.core.last_error()))),
             #[cfg(feature = "admin")]

@@ -8,4 +8,5 @@ pub(crate) mod group;
 pub(crate) mod process_tree;
 pub(crate) mod reexec;
 pub(crate) mod signals;
+pub(crate) mod su;
 pub(crate) mod supervisor;

@@ -57,6 +57,16 @@ impl ClientCore {
         self.start_close(key, is_lost && !self.has_lock_delay(key))
     }
 
+    /// Has the cell end a session as expired, unless that could start a lock-delay. The work under its holds must
+    /// have ended. The request precedes any later release, and its result is ignored.
+    pub fn report_loss(&mut self, key: SessionKey, now: Time) {
+        self.advance_time(now);
+        if self.sessions.get(&key).is_some_and(Session::is_live) && !self.has_lock_delay(key) {
+            self.end_in_background(key, Body::Expire);
+        }
+        self.flush();
+    }
+
     fn start_close(&mut self, key: SessionKey, reports_expiry: bool) -> CallId {
         let closed = Outcome::Closed { released_total: 0, released: Vec::new() };
         let Some(session) = self.sessions.get(&key).filter(|session| !session.is_closing) else {

@@ -96,6 +96,13 @@ impl Session {
         }
     }
 
+    /// Has the cell end the session as expired, unless that could start a lock-delay. This frees its locks, so
+    /// their work must have ended. Nothing reports the result.
+    #[doc(hidden)]
+    pub fn report_loss(&self) {
+        self.0.handle.notify(Command::ReportLoss { session: self.key() });
+    }
+
     /// Closes the session and releases its locks.
     ///
     /// # Errors

@@ -103,6 +103,9 @@ pub(crate) enum Command {
         session: SessionKey,
         reply: Option<ReplySender<Outcome>>,
     },
+    ReportLoss {
+        session: SessionKey,
+    },
     Query {
         query: Query,
         reply: ReplySender<Outcome>,

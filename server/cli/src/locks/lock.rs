@@ -57,7 +57,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The signals TERM, HUP, USR1, USR2 and ALRM are forwarded to the command, and INT and QUIT to its process
 /// group. Once it exits after INT, QUIT or TERM, dies of any signal, or exits with a code above 128, its
 /// remaining processes receive SIGTERM. Orphans in other sessions receive SIGKILL one TTL later. After any other
-/// exit, processes in other sessions are named, and keep running without the lock.
+/// exit, processes in other sessions are named, and keep running without the lock. However, any failure or stop
+/// ends each session whose `su` or `runuser` had run for over 1s, and was alive within the last 5s.
 ///
 /// The command is also stopped before --max-hold. After `lockstep revoke` without --force, it receives
 /// SIGTERM, and the lock stays held until it exits.
@@ -245,13 +246,19 @@ async fn run_once(
     let mut outcome = match child::run(&task, &holds, signals).await {
         Ok(finished) if finished.is_stopped => {
             // The supervisor acts slightly ahead of the margin.
-            if holds.iter().any(|hold| clock::until(hold.max_hold_deadline()) <= 2 * task.margin) {
+            let is_max_hold =
+                holds.iter().any(|hold| clock::until(hold.max_hold_deadline()) <= 2 * task.margin);
+            if is_max_hold {
                 print_stderr("the command was stopped because it reached --max-hold");
             } else if let (Some(client), Some(hold)) =
                 (client.get(), holds.iter().min_by_key(|it| it.safe_until()))
                 && clock::until(hold.session().safe_until()) <= 2 * task.margin
             {
                 report_missed_renewal(client, hold).await;
+            }
+            if finished.is_overdue && !is_max_hold && !finished.has_yielded {
+                // The release alone would look like an orderly exit in the history and the metrics.
+                holds.iter().for_each(|hold| hold.session().report_loss());
             }
             if args.options.lock_delay.is_some() {
                 holds.iter().for_each(Hold::abandon);

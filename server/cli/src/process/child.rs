@@ -76,6 +76,8 @@ pub(crate) struct Outcome {
     pub(crate) is_interrupted: bool,
     /// The command was stopped because the lock was lost or about to expire.
     pub(crate) is_stopped: bool,
+    /// That stop began because the local deadline was near, even if a renewal has succeeded since.
+    pub(crate) is_overdue: bool,
     /// The command was sent SIGTERM because of a release request.
     pub(crate) has_yielded: bool,
 }
@@ -222,6 +224,7 @@ async fn monitor(
     let mut daemons = BTreeSet::new();
     let mut wants_terminal = false;
     let mut terminal = None;
+    let mut is_overdue = false;
     let mut has_yielded = false;
     let mut suspended = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
     loop {
@@ -253,6 +256,7 @@ async fn monitor(
                 Some(Report::Message(message)) => print_stderr(&message),
                 Some(Report::Started(id)) => group = id,
                 Some(Report::Daemons(sessions)) => daemons = sessions,
+                Some(Report::Overdue) => is_overdue = true,
                 Some(Report::WantsTerminal) => wants_terminal = true,
                 Some(Report::Failed(errno)) => return Err(io::Error::from_raw_os_error(errno).into()),
                 Some(Report::TooLate) => return Err(RunError::TooLate),
@@ -274,7 +278,7 @@ async fn monitor(
                     {
                         print_stderr(&format!("lock lost ({reason}); the command was killed"));
                     }
-                    return Ok(Outcome { code, is_interrupted, is_stopped, has_yielded });
+                    return Ok(Outcome { code, is_interrupted, is_stopped, is_overdue, has_yielded });
                 }
                 None => {
                     let spared = &earlier_daemons | &daemons;
@@ -290,6 +294,7 @@ async fn monitor(
                         code: exit::LOST,
                         is_interrupted: false,
                         is_stopped: true,
+                        is_overdue,
                         has_yielded,
                     });
                 }
@@ -516,7 +521,13 @@ mod tests {
         .unwrap();
         assert_eq!(
             outcome,
-            Outcome { code: 7, is_interrupted: false, is_stopped: false, has_yielded: false }
+            Outcome {
+                code: 7,
+                is_interrupted: false,
+                is_stopped: false,
+                is_overdue: false,
+                has_yielded: false
+            }
         );
         let outcome =
             run(shell("kill -9 $$", 100), &FakeHolds::lasting(60_000), &mut ForwardedSignals::new().unwrap())
@@ -524,7 +535,13 @@ mod tests {
                 .unwrap();
         assert_eq!(
             outcome,
-            Outcome { code: 137, is_interrupted: false, is_stopped: false, has_yielded: false }
+            Outcome {
+                code: 137,
+                is_interrupted: false,
+                is_stopped: false,
+                is_overdue: false,
+                has_yielded: false
+            }
         );
     }
 
@@ -534,7 +551,16 @@ mod tests {
         let task = shell("trap 'exit 9' TERM; : > ready; while :; do sleep 0.01; done", 30_000);
         let (outcome, holds) =
             run_script(directory.path(), task, async |holds| holds.expire_in(30_600)).await;
-        assert_eq!(outcome, Outcome { code: 9, is_interrupted: false, is_stopped: true, has_yielded: false });
+        assert_eq!(
+            outcome,
+            Outcome {
+                code: 9,
+                is_interrupted: false,
+                is_stopped: true,
+                is_overdue: true,
+                has_yielded: false
+            }
+        );
         let left = clock::until(holds.safe_until());
         let delay = Duration::from_secs(30).checked_sub(left).expect("SIGTERM was sent early");
         assert!(delay <= latency_limit(Duration::from_secs(5)), "{delay:?}");
@@ -548,7 +574,13 @@ mod tests {
         let (outcome, holds) = run_script(directory.path(), task, async |holds| holds.expire_in(700)).await;
         assert_eq!(
             outcome,
-            Outcome { code: 137, is_interrupted: false, is_stopped: true, has_yielded: false }
+            Outcome {
+                code: 137,
+                is_interrupted: false,
+                is_stopped: true,
+                is_overdue: true,
+                has_yielded: false
+            }
         );
         assert_last_write_by(&activity, holds.safe_until(), 100);
         let size = std::fs::metadata(&activity).unwrap().len();
@@ -573,7 +605,13 @@ mod tests {
         };
         assert_eq!(
             outcome.unwrap(),
-            Outcome { code: 3, is_interrupted: false, is_stopped: false, has_yielded: false }
+            Outcome {
+                code: 3,
+                is_interrupted: false,
+                is_stopped: false,
+                is_overdue: false,
+                has_yielded: false
+            }
         );
     }
 
@@ -588,7 +626,13 @@ mod tests {
         let (outcome, _) = run_script(directory.path(), shell(&script, 200), lose).await;
         assert_eq!(
             outcome,
-            Outcome { code: 137, is_interrupted: false, is_stopped: true, has_yielded: false }
+            Outcome {
+                code: 137,
+                is_interrupted: false,
+                is_stopped: true,
+                is_overdue: false,
+                has_yielded: false
+            }
         );
     }
 
@@ -607,7 +651,13 @@ mod tests {
             run(task, &FakeHolds::lasting(60_000), &mut ForwardedSignals::new().unwrap()).await.unwrap();
         assert_eq!(
             outcome,
-            Outcome { code: 3, is_interrupted: false, is_stopped: false, has_yielded: false }
+            Outcome {
+                code: 3,
+                is_interrupted: false,
+                is_stopped: false,
+                is_overdue: false,
+                has_yielded: false
+            }
         );
         assert!(directory.path().join("done2").exists(), "the lock would have been released too early");
     }

@@ -24,9 +24,9 @@ pub(crate) struct Daemons {
 }
 
 impl Daemons {
-    /// Looks for daemons. Returns their sessions if those have changed.
-    pub(crate) fn update(&mut self) -> Option<BTreeSet<i32>> {
-        let sessions = daemon_sessions();
+    /// Looks for daemons outside `su_sessions`. Returns their sessions if those have changed.
+    pub(crate) fn update(&mut self, su_sessions: &BTreeSet<i32>) -> Option<BTreeSet<i32>> {
+        let sessions = &daemon_sessions() - su_sessions;
         if self.settled_at.keys().eq(&sessions) {
             return None;
         }
@@ -88,7 +88,9 @@ pub(crate) fn spared_notice(spared: &Spared) -> Option<String> {
     };
     let survivors: Vec<Process> = children().into_iter().filter(is_spared).filter_map(alive).collect();
     let summary = match spared {
-        Spared::OtherSessions => "the command exited, and these processes keep running without the lock",
+        Spared::OtherSessions | Spared::OtherSessionsExcept(_) => {
+            "the command exited, and these processes keep running without the lock"
+        }
         Spared::Daemons(_) => "not stopping daemons that had detached from the command before the stop",
     };
     (!survivors.is_empty()).then(|| format!("{summary}: {}", Process::describe_all(&survivors)))

@@ -15,6 +15,7 @@ use super::process_tree::{
     session_of, survivor_notice,
 };
 use super::signals::asks_to_exit;
+use super::su::SuSessions;
 use super::supervisor::{Report, Request, SIGNAL_CODE_BASE, SupervisorOptions, signal_exit_code};
 use crate::exit;
 
@@ -22,6 +23,8 @@ use crate::exit;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a group may outlive its leader before the user is notified.
 const LINGER_NOTICE_DELAY: Duration = Duration::from_millis(700);
+/// Bounds each search for `su`, which is slow if the command has thousands of processes or threads.
+const SU_SEARCH_TIMEOUT: Duration = Duration::from_millis(50);
 /// How much earlier the signals for a deadline are sent, to allow for timer latency.
 const TIMER_LATENCY: Duration = Duration::from_millis(3);
 
@@ -40,6 +43,8 @@ pub(crate) struct Group {
     deadline: Time,
     has_terminal: bool,
     phase: Phase,
+    /// Updated until the leader exits or a stop begins.
+    su_sessions: SuSessions,
     /// Set once the leader has exited, which it can do in any phase.
     remainder: Option<Remainder>,
     /// Pending reports for the holder.
@@ -75,6 +80,7 @@ struct Remainder {
     /// One of the processes, cached to avoid a full scan.
     waited_for: Option<i32>,
     is_reported: bool,
+    is_su_work_killed: bool,
 }
 
 /// The processes that get SIGTERM.
@@ -99,6 +105,7 @@ impl Group {
             deadline,
             has_terminal: false,
             phase: Phase::Running { daemons: Daemons::default(), updated_at: Instant::now() },
+            su_sessions: SuSessions::default(),
             remainder: None,
             reports: Vec::new(),
         })
@@ -114,6 +121,9 @@ impl Group {
         self.check_leader();
         self.tree.forget_empty_groups();
         if matches!(self.phase, Phase::Running { updated_at, .. } if updated_at.elapsed() >= POLL_INTERVAL) {
+            if self.remainder.is_none() {
+                self.su_sessions.update(SU_SEARCH_TIMEOUT.min(self.due_in(self.options.margin)));
+            }
             self.update_daemons();
         }
         if self.is_finished() {
@@ -250,7 +260,7 @@ impl Group {
         let Phase::Running { daemons, updated_at } = &mut self.phase else { return };
         *updated_at = Instant::now();
         if self.options.is_subreaper {
-            self.reports.extend(daemons.update().map(Report::Daemons));
+            self.reports.extend(daemons.update(&self.su_sessions.ids()).map(Report::Daemons));
         }
     }
 
@@ -260,13 +270,60 @@ impl Group {
         if self.remainder.is_some() || matches!(waitid(WaitId::Pid(self.id), options), Ok(None)) {
             return;
         }
-        self.remainder = Some(Remainder { since: Instant::now(), waited_for: None, is_reported: false });
-        // A killed command has had no chance to end its work. The signal can come from anywhere, such as a
-        // terminal or the OOM killer, and a wrapper such as a shell or `su` passes it on as an exit code.
-        let code = self.code();
-        if code <= SIGNAL_CODE_BASE || !matches!(self.phase, Phase::Running { .. }) {
+        self.remainder = Some(Remainder {
+            since: Instant::now(),
+            waited_for: None,
+            is_reported: false,
+            is_su_work_killed: false,
+        });
+        if !matches!(self.phase, Phase::Running { .. }) {
             return;
         }
+        match self.code() {
+            0 => self.su_sessions = SuSessions::default(),
+            1..=SIGNAL_CODE_BASE => self.stop_su_sessions(),
+            code => self.on_crash(code),
+        }
+    }
+
+    /// Sends SIGTERM to the work behind `su`. The lock stays held for it, as for the command's own session.
+    fn stop_su_sessions(&mut self) {
+        let sessions = self.su_sessions.ids();
+        if sessions.is_empty() {
+            return;
+        }
+        self.tree.spared = Spared::OtherSessionsExcept(sessions);
+        let work = self.work_behind_su();
+        if !work.is_empty() {
+            let names = Process::describe_all(&work);
+            self.notify(format!("the command has failed; stopping the work behind su or runuser: {names}"));
+        }
+        self.terminate(Recipients::OtherSessions);
+    }
+
+    /// Sends SIGKILL to the work behind `su`, one TTL after its SIGTERM.
+    fn kill_work_behind_su(&mut self) {
+        let Some(remainder) = &mut self.remainder else { return };
+        if !matches!(self.tree.spared, Spared::OtherSessionsExcept(_))
+            || remainder.since.elapsed() < self.options.ttl
+        {
+            return;
+        }
+        // A scan is slow, so it is not repeated. A process that it misses loses its parent.
+        if !std::mem::replace(&mut remainder.is_su_work_killed, true) {
+            self.work_behind_su().iter().for_each(|work| send_signal(work.pid, Signal::KILL));
+        }
+        self.tree.kill_detached();
+    }
+
+    fn work_behind_su(&self) -> Vec<Process> {
+        let work = self.other_groups().filter(|(_, stat)| self.tree.spared.is_behind_su(stat.session));
+        work.map(|(process, _)| process).collect()
+    }
+
+    /// A killed command has had no chance to end its work. The signal can come from anywhere, such as a
+    /// terminal or the OOM killer, and a wrapper such as a shell or `su` passes it on as an exit code.
+    fn on_crash(&mut self, code: u8) {
         self.enter_stopping();
         if self.terminating_signal().is_some_and(asks_to_exit) {
             return;
@@ -281,9 +338,10 @@ impl Group {
         }
     }
 
-    /// Ends the processes that a stopped command has left behind.
+    /// Ends the processes that a stopped command has left behind, and the work behind a failed command's `su`.
     fn end_remainder(&mut self) {
         match &mut self.phase {
+            Phase::Running { .. } => self.kill_work_behind_su(),
             // Some programs abort their shutdown at a second SIGTERM.
             Phase::Stopping { has_yielded } if self.remainder.is_some() => {
                 let recipients = if *has_yielded { Recipients::OtherSessions } else { Recipients::All };
@@ -379,12 +437,15 @@ impl Group {
             self.kill();
             return kill_poll_interval(at.elapsed());
         }
+        let term_in = self.due_in(self.options.margin);
+        if term_in.is_zero() && !self.is_stopped() {
+            self.reports.push(Report::Overdue);
+        }
         if self.kill_in().is_zero() {
             self.notify("the hold is about to reach its local deadline; killing the command".to_owned());
             self.kill();
             return EXIT_POLL_INTERVAL;
         }
-        let term_in = self.due_in(self.options.margin);
         if term_in.is_zero() {
             self.stop("the lock is about to expire");
         }
@@ -445,7 +506,9 @@ impl Group {
         let is_stopping = !matches!(self.phase, Phase::Running { .. });
         // A process that has moved to another session is a daemon now, unless the command is being stopped.
         let is_member = |(_, stat): (Process, ProcessStat)| {
-            !stat.is_dead && (is_stopping || Some(stat.session) == session_of(own_pid()))
+            let is_spared =
+                Some(stat.session) != session_of(own_pid()) && self.tree.spared.contains(stat.session);
+            !stat.is_dead && (is_stopping || !is_spared)
         };
         if remainder.waited_for.and_then(process).is_some_and(is_member) {
             return true;

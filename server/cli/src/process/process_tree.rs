@@ -39,6 +39,8 @@ pub(crate) struct ProcessTree {
 pub(crate) enum Spared {
     /// All in other sessions, because a command that exits by itself may leave daemons.
     OtherSessions,
+    /// All in other sessions but these, which hold the work behind `su`. This applies once the command has failed.
+    OtherSessionsExcept(BTreeSet<i32>),
     /// The daemons in these sessions, and their descendants. This applies once a stop has begun.
     Daemons(BTreeSet<i32>),
 }
@@ -47,8 +49,14 @@ impl Spared {
     pub(crate) fn contains(&self, session: i32) -> bool {
         match self {
             Spared::OtherSessions => true,
+            Spared::OtherSessionsExcept(_) => !self.is_behind_su(session),
             Spared::Daemons(sessions) => sessions.contains(&session),
         }
+    }
+
+    /// Returns whether a session belongs to the tree even if its `su` is spared.
+    pub(crate) fn is_behind_su(&self, session: i32) -> bool {
+        matches!(self, Spared::OtherSessionsExcept(sessions) if sessions.contains(&session))
     }
 }
 
@@ -74,7 +82,7 @@ impl ProcessTree {
             for (child, stat) in children.remove(&parent).into_iter().flatten() {
                 parents.push(child.pid);
                 let is_spared = !descendants.contains(&parent) || self.spared.contains(stat.session);
-                if Some(stat.session) == session || !is_spared {
+                if Some(stat.session) == session || !is_spared || self.spared.is_behind_su(stat.session) {
                     descendants.insert(child.pid);
                 }
             }
@@ -187,14 +195,17 @@ fn kill_with_group(pid: i32) {
 
 /// Returns this process's children, including zombies and those that `/proc` hides.
 pub(crate) fn children() -> Vec<i32> {
+    children_of(own_pid())
+}
+
+/// Like [`children`], for any visible process.
+pub(crate) fn children_of(parent: i32) -> Vec<i32> {
     // Linux lists children only with `CONFIG_PROC_CHILDREN`.
     if !Path::new("/proc/thread-self/children").exists() {
-        return processes()
-            .filter(|(_, stat)| stat.parent == own_pid())
-            .map(|(child, _)| child.pid)
-            .collect();
+        return processes().filter(|(_, stat)| stat.parent == parent).map(|(child, _)| child.pid).collect();
     }
-    let threads = proc::Process::myself().and_then(|own| own.tasks()).into_iter().flatten().flatten();
+    let threads =
+        proc::Process::new(parent).and_then(|parent| parent.tasks()).into_iter().flatten().flatten();
     threads.flat_map(|thread| thread.children().unwrap_or_default()).map(u32::cast_signed).collect()
 }
 

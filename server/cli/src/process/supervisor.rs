@@ -109,6 +109,8 @@ pub(crate) enum Report {
     Failed(i32),
     /// The command was not started, because the lock was lost or about to expire.
     TooLate,
+    /// The command is being stopped, because no later deadline has arrived in time.
+    Overdue,
     /// The command was sent SIGKILL, but some of its processes may remain.
     MayBeRunning,
     /// The command is blocked until it gets the terminal.
@@ -135,6 +137,7 @@ impl fmt::Display for Report {
             }
             Report::Failed(errno) => writeln!(f, "failed {errno}"),
             Report::TooLate => writeln!(f, "too-late 0"),
+            Report::Overdue => writeln!(f, "overdue 0"),
             Report::MayBeRunning => writeln!(f, "may-be-running 0"),
             Report::WantsTerminal => writeln!(f, "wants-terminal 0"),
             Report::Ended { code, is_stopped: true, .. } => writeln!(f, "stopped {code}"),
@@ -159,6 +162,7 @@ impl Report {
             }
             "failed" => Some(Report::Failed(number.parse().ok()?)),
             "too-late" => Some(Report::TooLate),
+            "overdue" => Some(Report::Overdue),
             "may-be-running" => Some(Report::MayBeRunning),
             "wants-terminal" => Some(Report::WantsTerminal),
             "ended" => ended(false, false),
@@ -313,6 +317,7 @@ mod tests {
                 Report::Daemons(BTreeSet::from([3, 4])),
                 Report::Failed(2),
                 Report::TooLate,
+                Report::Overdue,
                 Report::MayBeRunning,
                 Report::WantsTerminal,
                 ended,

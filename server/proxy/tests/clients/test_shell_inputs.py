@@ -111,6 +111,15 @@ def test_tls_files_can_be_pipes(deployment: Deployment, run: Run, tmp_path: Path
     assert process.returncode == 0
 
 
+def test_encrypted_key_is_refused_wherever_it_is_used(deployment: Deployment, run: Run, tmp_path: Path) -> None:
+    certificate, key = (deployment.ca.with_name(f"shop.{kind}") for kind in ("crt", "key"))
+    encrypted = subprocess.check_output(["openssl", "pkey", "-in", key, "-aes256", "-passout", "pass:secret"], text=True)
+    (tmp_path / "both").write_text(certificate.read_text() + encrypted)
+    finish(run("true", "--try", TLS_CERT=tmp_path / "both"), 77, "encrypted")
+    finish(run("true", "--try", TLS_CERT="/dev/fd/9", setup=f"exec 9< <(cat {tmp_path}/both)"), 77, "encrypted")
+    finish(run("true", PROXY=deployment.proxies[1], TOKEN_FILE="", TLS_CERT=tmp_path / "both", TLS_KEY=key), 0)
+
+
 def test_bundle_without_a_line_break_is_named(deployment: Deployment, run: Run, tmp_path: Path) -> None:
     (tmp_path / "bundle").write_text(deployment.ca.read_text().strip() * 2)
     finish(run("true", TLS_CA=tmp_path / "bundle"), 77, "lacks a line break")

@@ -1,5 +1,6 @@
 """What client/shell/with-lock does with the processes that its command leaves behind."""
 
+import contextlib
 import lzma
 import os
 import signal
@@ -127,6 +128,31 @@ def test_leftovers_end_before_the_next_grant(
     with paused(victim), deployment.admin.lock(name, timeout=30):
         assert not is_alive(leftover)
     finish(process, -signal.SIGKILL if fault == "killed script" else 76)
+
+
+@pytest.mark.parametrize("stop", ["signal", "frozen proxy", "forced revoke", "killed script", "killed watchdog"])
+def test_stop_ends_an_orphan_in_another_group(deployment: Deployment, run: Run, name: str, stop: str) -> None:
+    daemon = "setsid --fork sh -c 'echo $$; exec sleep 100 > /dev/null 2>&1' | cat"
+    process = run(f"echo $$; {daemon}; (timeout 100 {STUBBORN} &); exec sleep 100", PROXY=deployment.proxies[1])
+    command, daemon, orphan = (read_fence(process) for _ in range(3))
+    try:
+        time.sleep(2)
+        if stop == "signal":
+            process.terminate()
+        elif stop == "killed script":
+            process.kill()
+        elif stop == "killed watchdog":
+            os.kill(find_watchdog(process.pid, command), signal.SIGKILL)
+        elif stop == "forced revoke":
+            (holder,) = deployment.admin.get(name).holders
+            deployment.admin.revoke(name, holder.token, holder.session, force=True)
+            process.wait(30)
+        fault = paused(deployment.processes["proxy1"]) if stop == "frozen proxy" else contextlib.nullcontext()
+        with fault, deployment.admin.lock(name, timeout=30):
+            assert (is_alive(orphan), is_alive(daemon)) == (False, True)
+    finally:
+        for pid in filter(is_alive, [daemon, orphan]):
+            os.kill(pid, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
