@@ -80,7 +80,7 @@ def test_command_starts_after_a_shortage_at_its_grant(cluster, name, shortage):
 
 @contextlib.contextmanager
 def holding(cluster: Cluster, arguments: str, signals: Path, shutdown: str) -> Iterator[None]:
-    """Runs a command that adds a line to `signals` for each SIGTERM, and then runs `shutdown`. It must lose its lock."""
+    """Runs a command that must lose its lock. Each SIGTERM adds a line to `signals`, and then runs `shutdown`."""
     script = f'trap "echo >> {signals}; {shutdown}" TERM; : > {signals}; for _ in $(seq 600); do sleep 0.1; done'
     with cluster.running(f"{arguments} --ttl 15s", f"sh -c '{script}'") as holder:
         wait_until(signals.exists, "the command has not started")

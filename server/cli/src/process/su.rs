@@ -4,7 +4,7 @@
 //! That work then looks like a daemon. A server that `su -c 'nohup server &'` has started looks the same, so only
 //! a session whose `su` ran for long, and until recently, counts as the command's work. `with-lock` has the same rule.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::process_tree::{children, children_of, own_pid, process, session_of};
@@ -55,10 +55,11 @@ impl SuSessions {
     fn search(&mut self, now: Instant, timeout: Duration) -> BTreeSet<i32> {
         let mut found = BTreeSet::new();
         let own_session = session_of(own_pid());
-        let mut pending = children();
+        // Breadth first, because `su` is usually near the root, and the search can run out of time.
+        let mut pending = VecDeque::from(children());
         pending.retain(|child| session_of(*child) == own_session);
         while now.elapsed() < timeout
-            && let Some(pid) = pending.pop()
+            && let Some(pid) = pending.pop_front()
         {
             let children = children_of(pid);
             if !children.is_empty() && is_su(pid) {

@@ -610,6 +610,8 @@ def test_stop_ends_other_groups_but_spares_daemons(deployment, run, name, launch
 @pytest.mark.parametrize("end", ["exit $?", "kill -KILL $$", "exit 128"])
 @pytest.mark.parametrize("launcher", ["setsid -fw sh", "su nobody -s /bin/sh"])
 def test_work_behind_a_killed_launcher_ends_with_a_killed_command(deployment, run, name, launcher, end):
+    # Any failure stops the work behind `su`.
+    is_su = launcher.startswith("su ")
     # Like `pg_ctl start`, the daemon's parent stays for a while.
     daemon = "sh -c 'setsid sleep 100 > /dev/null 2>&1 & echo $!; sleep 1'"
     worker = "echo $PPID; echo $$; exec sleep 100 > /dev/null"
@@ -623,7 +625,7 @@ def test_work_behind_a_killed_launcher_ends_with_a_killed_command(deployment, ru
     for pid in survivors:
         os.kill(pid, signal.SIGKILL)
     is_killed = end != "exit 128"
-    assert survivors == ([daemon] if is_killed else [daemon, worker])
+    assert survivors == ([daemon] if is_killed or is_su else [daemon, worker])
     finish(process, 137 if is_killed else 128)
 
 

@@ -7,9 +7,11 @@ from pathlib import Path
 import pytest
 import test_shell
 from deployment import Deployment
-from test_shell import finish, is_alive, read_fence, run  # noqa: F401
+from test_shell import finish, is_alive, read_fence
 
 Run = Callable[..., subprocess.Popen[str]]
+# The fixture.
+run = test_shell.run
 UNEXPECTED = "the script ended unexpectedly"
 # Bash exits after the first error. After the second, it goes on to the script's next top-level command.
 errors = pytest.mark.parametrize("error", [': "$undefined"', ": $((1 / 0))"], ids=["variable", "arithmetic"])
