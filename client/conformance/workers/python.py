@@ -29,7 +29,7 @@ def options_of(limits):
 
 
 class WorkError(RuntimeError):
-    """The failure of `raising` work."""
+    """The failure of `raising` work, or that of the command `fail`."""
 
 
 class Metrics(lockstep.Listener):
@@ -115,7 +115,6 @@ class Worker:
         self.tasks = {}
         self.holds = {}
         self.closed_holds = []
-        self.is_closed = False
         self.pools = {}
         self.elections = {}
         # By ID, the first name of an `acquire-all`, and the event that ends the work of a `run`.
@@ -151,16 +150,16 @@ class Worker:
         await hold.wait_lost()
         emit("lost", id, "the lock was lost")
 
-    async def run(self, id, name):
+    async def run(self, id, name, **options):
         self.work_ends[id] = asyncio.Event()
-        async with self.client.lock(name) as hold:
+        async with self.client.lock(name, **options) as hold:
             self.holds[id] = hold
             emit("acquired", id, hold.fence)
             while not self.work_ends[id].is_set():
                 try:
                     await self.work_ends[id].wait()
                 except asyncio.CancelledError:
-                    if not self.is_closed:
+                    if hold.held:
                         raise
         emit("released", id)
 
@@ -192,8 +191,8 @@ class Worker:
                 await self.acquire(id, name, "exclusive", "forever", value=value)
             case "acquire-all", wait, *names:
                 await self.acquire_all(id, wait, names)
-            case "run", name:
-                await self.run(id, name)
+            case "run", name, *limits:
+                await self.run(id, name, **options_of(limits))
             case ("cancel",):
                 await self.stop_task(id)
                 if id in self.holds:
@@ -265,7 +264,6 @@ class Worker:
                         self.closed_holds.append(await client.lock(name).acquire())
                 emit("churned", id)
             case ("close",):
-                self.is_closed = True
                 await self.client.aclose()
                 emit("closed", id)
             case ("leave",):
@@ -273,7 +271,7 @@ class Worker:
             case ("unblock",):
                 self.pools[id].unblocked.set()
             case "fail", index:
-                self.pools[id].failures[int(index)].set_result(RuntimeError("the work was told to fail"))
+                self.pools[id].failures[int(index)].set_result(WorkError("the test made this work fail"))
             case "exit", index:
                 self.pools[id].failures[int(index)].set_result(SystemExit(3))
             case "partition-fence", index:

@@ -195,7 +195,11 @@ async fn run(client: Client, line: String, commands: Commands) {
         ["partition-of", id, key, count] => {
             partition_of(key, parse_count(count)).map(|index| println!("partition {id} {index}"))
         }
-        ["run", id, name] => run_work(id, blocking::Client::from(client).lock(name), commands).await,
+        ["run", id, name, ref limit @ ..] => {
+            let delay =
+                limit.first().map_or(Duration::ZERO, |it| millis(it.trim_start_matches("lock-delay:")));
+            run_work(id, blocking::Client::from(client).lock(name).lock_delay(delay), commands).await
+        }
         ["watch", id, name] => follow(id, client.watch(name)).await,
         ["watch-prefix", id, path] => follow(id, client.watch_prefix(path)).await,
         ["get", id, name] => get(id, &client, name).await,

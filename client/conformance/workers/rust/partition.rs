@@ -77,7 +77,7 @@ impl Pool {
     }
 
     async fn work(&self, id: &str, style: &str, index: u32, handle: &LockHandle) -> Result<(), Failure> {
-        let failure = Err(Failure::from("the work has failed"));
+        let failure = Err(Failure::from("the test made this work fail"));
         if style == "failing" {
             return failure;
         }
