@@ -7,7 +7,7 @@ mod block;
 pub mod blocking;
 pub(crate) mod busy;
 pub(crate) mod client;
-mod closing;
+pub(crate) mod closing;
 pub(crate) mod config;
 pub(crate) mod discovery;
 pub(crate) mod election;

@@ -6,6 +6,7 @@
 pub(crate) mod exit;
 pub(crate) mod handle;
 mod kept;
+mod lost;
 pub(crate) mod operation;
 pub(crate) mod publisher;
 pub(crate) mod state;
@@ -27,9 +28,10 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::field::{debug, display};
 
 use crate::driver::handle::{
-    CloseMode, Command, Confirmation, Granted, Handle, HandleInner, OpenSession, Spare,
+    CloseMode, Command, Granted, Handle, HandleInner, OpenSession, PendingClose, Spare,
 };
 use crate::driver::kept::Kept;
+use crate::driver::lost::{Lost, LostHold};
 use crate::driver::operation::{Operation, ReplySender};
 use crate::driver::publisher::Publishers;
 use crate::driver::state::{HoldState, LossNotifier, SessionState, SharedRoutes};
@@ -119,6 +121,7 @@ struct Driver {
     /// Dropped when no lease call remains. Closing a session does not end a cancelled lease acquire.
     closers: Vec<ReplySender<Outcome>>,
     kept: Kept,
+    lost: Lost,
     release_waiters: Vec<ReleaseWaiter>,
     pending: IdMap<CallId, PendingCall>,
     tickets: IdMap<u64, CallId>,
@@ -152,6 +155,7 @@ impl Driver {
             is_closed: false,
             closers: Vec::new(),
             kept: Kept::default(),
+            lost: Lost::default(),
             release_waiters: Vec::new(),
             pending: IdMap::default(),
             tickets: IdMap::default(),
@@ -182,8 +186,8 @@ impl Driver {
             // reply.
             let now = self.host.now();
             let spare_deadline = self.spare.as_ref().map_or(Time::NEVER, |spare| spare.expires_at);
-            let deadline =
-                self.core.deadline().unwrap_or(Time::NEVER).min(spare_deadline).min(self.next_token_reload());
+            let own_deadline = spare_deadline.min(self.next_token_reload()).min(self.lost.next_warning());
+            let deadline = self.core.deadline().unwrap_or(Time::NEVER).min(own_deadline);
             if deadline < sleeps_until || sleeps_until <= now {
                 let length =
                     self.host.until(deadline).min(if deadline == Time::NEVER { IDLE_MAX } else { SLEEP_MAX });
@@ -226,6 +230,7 @@ impl Driver {
             self.token_reloaded_at = now;
             self.credentials.reload_token();
         }
+        self.lost.log_overdue(now);
         self.core.on_tick(now);
         self.host.prefetch(&self.book);
     }
@@ -300,7 +305,8 @@ impl Driver {
                 }
             }
             // A guard gives up its hold as soon as it is invalid, but the block is still running.
-            Command::Release { call, .. } | Command::Expire { call } if self.kept.contains(call) => {}
+            Command::Expire { call } if self.is_kept(call) => {}
+            Command::Release { call, reply, .. } if self.is_kept(call) => confirm_release(reply),
             Command::Release { call, reply, operation } => {
                 let release = self.release(call, now);
                 self.register_reply(release, reply, operation);
@@ -331,16 +337,14 @@ impl Driver {
                 let call = self.core.get_session(session, now);
                 self.register_reply(call, Some(reply), operation);
             }
-            Command::Expire { call } => {
-                self.core.abandon(call, now);
-                // Prefer the core's reason, if it has one.
-                self.poll_core();
-                if let Some(lost) = self.holds.remove(&call) {
-                    lost.notify(LossReason::Unconfirmed);
-                }
-            }
+            Command::Expire { call } => self.expire(call, now),
             Command::Shutdown { flushed } => self.flushed = Some(flushed),
         }
+    }
+
+    /// Whether only the end of a block may release this hold.
+    fn is_kept(&self, call: CallId) -> bool {
+        self.kept.contains(call) || self.lost.contains(call)
     }
 
     fn release(&mut self, call: CallId, now: Time) -> CallId {
@@ -460,11 +464,7 @@ impl Driver {
                     hold.request_release();
                 }
             }
-            Event::HoldLost { acquire, reason, .. } => {
-                if let Some(lost) = self.holds.remove(&acquire) {
-                    lost.notify(reason);
-                }
-            }
+            Event::HoldLost { acquire, reason, .. } => self.on_hold_lost(acquire, reason),
             Event::Finished { call, outcome } => self.finish(call, outcome),
         }
     }
@@ -570,8 +570,7 @@ impl Driver {
 /// Closing a client. To the application, every session, hold and wait ends at once. The core, however, keeps each
 /// hold that has a running block, and renews its session. Only the end of that block releases it.
 impl Driver {
-    /// Returns the confirmations that the close must wait for.
-    fn close_all(&mut self, mode: CloseMode) -> Vec<Confirmation> {
+    fn close_all(&mut self, mode: CloseMode) -> PendingClose {
         // Afterwards, the driver knows of every grant that the core has.
         self.poll_core();
         self.watches.close(&mut self.core, self.host.now());
@@ -582,9 +581,16 @@ impl Driver {
             state.publish_lease(None, None);
         }
         let mut sessions: BTreeSet<_> = self.sessions.keys().copied().collect();
+        let mut kept = Vec::new();
         match mode {
-            CloseMode::AfterBlocks => self.keep_blocks(),
-            CloseMode::Now => sessions.extend(std::mem::take(&mut self.kept.holds).into_keys()),
+            CloseMode::AfterBlocks => kept = self.keep_blocks(),
+            CloseMode::Now => {
+                sessions.extend(std::mem::take(&mut self.kept.holds).into_keys());
+                for LostHold { call, .. } in self.lost.holds() {
+                    self.abandon_lost(call, self.host.now());
+                    self.release(call, self.host.now());
+                }
+            }
         }
         self.end_other_holds();
         let mut confirmations = Vec::new();
@@ -606,20 +612,30 @@ impl Driver {
         if self.kept.was_used {
             self.kept.closers.push(confirmation());
         }
-        confirmations
+        PendingClose { confirmations, kept }
     }
 
-    fn keep_blocks(&mut self) {
+    /// Returns the holds that it has kept.
+    fn keep_blocks(&mut self) -> Vec<Arc<HoldState>> {
+        let mut kept = Vec::new();
+        // The end of their blocks is still to come, because it would have removed them.
+        for LostHold { session, call, state } in self.lost.holds() {
+            if self.sessions.contains_key(&session) {
+                self.kept.insert(session, call);
+                kept.push(state);
+            }
+        }
         for call in self.holds.sorted_keys() {
             if let Some(hold) = self.holds.get(&call)
                 && self.sessions.contains_key(&hold.session)
-                && hold.state.blocks.close()
+                && hold.state.blocks.seal()
             {
                 hold.stop_work();
-                self.kept.holds.entry(hold.session).or_default().insert(call);
-                self.kept.was_used = true;
+                self.kept.insert(hold.session, call);
+                kept.push(Arc::clone(&hold.state));
             }
         }
+        kept
     }
 
     /// Ends the holds that cannot be left to the close of their session: those whose session is kept, and
@@ -650,20 +666,24 @@ impl Driver {
         }
     }
 
-    /// Releases a kept hold, and closes its session if it was the last one there.
-    fn end_block(&mut self, session: SessionKey, call: CallId, reply: Option<ReplySender<Outcome>>) {
-        if !self.kept.holds.get_mut(&session).is_some_and(|calls| calls.remove(&call)) {
-            if let Some(reply) = reply {
-                let _ = reply.send(Ok(Outcome::Released));
-            }
-            return;
+    /// Releases a kept hold. After a close, this also closes its session if it was the last one there.
+    fn end_block(&mut self, session: SessionKey, call: CallId, mut reply: Option<ReplySender<Outcome>>) {
+        let now = self.host.now();
+        let was_lost = self.abandon_lost(call, now);
+        let was_closed = self.kept.holds.get_mut(&session).is_some_and(|calls| calls.remove(&call));
+        if !was_lost && !was_closed {
+            return confirm_release(reply);
+        }
+        // A block that has lost its lock does not wait for the end of the outage.
+        if was_lost && self.core.session_safe_until(session).is_none_or(|deadline| deadline <= now) {
+            confirm_release(reply.take());
         }
         // The release comes first, because a session that owes a lock-delay is left to expire.
-        let release = self.release(call, self.host.now());
-        if self.kept.holds[&session].is_empty() {
+        let release = self.release(call, now);
+        if was_closed && self.kept.holds[&session].is_empty() {
             self.close(session, reply);
         } else {
-            self.register_reply(release, reply, "releasing a lock after the close");
+            self.register_reply(release, reply, "releasing a lock after its block");
         }
     }
 
@@ -675,6 +695,13 @@ impl Driver {
         if self.kept.holds.is_empty() && !self.core.has_sessions() {
             self.kept.closers.clear();
         }
+    }
+}
+
+/// Tells the caller of a release that it has nothing to wait for.
+fn confirm_release(reply: Option<ReplySender<Outcome>>) {
+    if let Some(reply) = reply {
+        let _ = reply.send(Ok(Outcome::Released));
     }
 }
 

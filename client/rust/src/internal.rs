@@ -2,6 +2,7 @@
 
 pub use lockstep_client_core::partition::MemberValue;
 
+pub use crate::api::closing::Closing;
 pub use crate::api::config::{cluster_id_from_env, is_endpoint};
 pub use crate::driver::handle::CloseMode;
 pub use crate::error::{abbreviate, describe_obstacle, format_label, format_left};

@@ -8,6 +8,7 @@ mod hold_options;
 mod lease;
 mod listener;
 mod lock;
+mod loss;
 mod partition;
 mod quota;
 mod session;

@@ -182,7 +182,8 @@ impl Lock {
     }
 
     /// Acquires the lock, runs `work`, and releases the lock. Losing the lock does not interrupt `work`, but
-    /// makes [`LockHandle::fence`] fail.
+    /// makes [`LockHandle::fence`] fail. If the cluster still has that lock, the client keeps it until `work`
+    /// returns.
     ///
     /// # Errors
     /// See [`crate::Lock::run`]. Also fails if `work` succeeds after the lock was lost.
@@ -221,9 +222,10 @@ impl Lock {
         while let Some(mut leadership) =
             self.block_on(unless(shutdown.triggered(), campaign.next())).transpose()?
         {
-            leadership.guard.start_block()?;
+            leadership.guard.start_term()?;
             let result = work(leadership.guard.handle());
-            if let Some(output) = self.block_on(leadership.finish(Some(result)))? {
+            let result = self.block_on(leadership.finish(Some(result)));
+            if let Some(output) = result.inspect_err(|error| campaign.log_end(error))? {
                 return Ok(Some(output));
             }
         }

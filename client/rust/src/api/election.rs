@@ -30,7 +30,7 @@ impl Lock {
     /// it is cancelled. The client then releases the lock and waits for it again.
     ///
     /// An error of `work` that follows a loss or a release request is logged, and the client campaigns again.
-    /// Any other error is returned.
+    /// Any other error is returned. Unless it follows a shutdown or a close, it is also logged.
     ///
     /// The closure keeps its state across terms and may borrow mutably. In a spawned task it must own its
     /// captures (`async move`), or the compiler reports that `Send` "is not general enough".
@@ -67,7 +67,7 @@ impl Lock {
         while let Some(leadership) = unless(shutdown.as_mut(), campaign.next()).await.transpose()? {
             let mut term = pin!(async {
                 let mut leadership = leadership;
-                leadership.guard.start_block()?;
+                leadership.guard.start_term()?;
                 let result = leadership.drive(work(leadership.guard.handle())).await;
                 leadership.finish(result).await
             });
@@ -76,7 +76,7 @@ impl Lock {
                 Some(result) => result,
                 None => term.await,
             };
-            if let Some(output) = result? {
+            if let Some(output) = result.inspect_err(|error| campaign.log_end(error))? {
                 return Ok(Some(output));
             }
             if signal.is_triggered() {
@@ -165,6 +165,17 @@ impl Campaign {
         self.stable_at = host.after(BACKOFF_MAX);
         Ok(Leadership { lock: self.lock.clone(), guard })
     }
+
+    /// Logs the error of the work that ends an election. An election often runs in a task whose result is not
+    /// read before the shutdown.
+    pub(crate) fn log_end(&self, error: &impl Display) {
+        if !self.shutdown.is_triggered() && !self.lock.client.is_closed() {
+            log!(
+                WARN, lock = self.lock.names.join(", "), error = format!("{error:#}");
+                "election ended because its work failed; this client no longer campaigns"
+            );
+        }
+    }
 }
 
 /// One term as the leader. Dropping it releases the lock.
@@ -185,7 +196,7 @@ impl Leadership {
         mut self,
         work: impl AsyncFnOnce(LockHandle) -> Result<T, E>,
     ) -> Result<Option<T>, E> {
-        if self.guard.start_block().is_err() {
+        if self.guard.start_term().is_err() {
             return Ok(None);
         }
         let result = self.drive(work(self.guard.handle())).await;

@@ -12,6 +12,7 @@ use lockstep_wire::{FencingToken, SessionName};
 use tokio::sync::oneshot;
 
 use crate::api::acquisition::Acquisition;
+use crate::api::block::BlockKind;
 use crate::api::first_of::first_of;
 use crate::api::hold::Hold;
 use crate::api::set::{HoldSet, HoldSets};
@@ -145,7 +146,7 @@ impl LockHandle {
     ///
     /// In an [election](crate::Lock::lead) or a [partition](crate::Partitions::run), this only
     /// [asks the work to stop](LockHandle::stop_requested), and the locks are released when it has.
-    /// Elsewhere, the release is immediate.
+    /// Elsewhere, the release is immediate, unless [`Lock::run`](crate::Lock::run) is keeping a lost lock.
     pub fn resign(&self) {
         match self.0.supervisor.get() {
             Some(supervisor) if self.is_held() => supervisor.resigned.trigger(),
@@ -351,8 +352,8 @@ impl fmt::Debug for LockHandle {
 pub struct LockGuard {
     acquisitions: Vec<Arc<Acquisition>>,
     handle: LockHandle,
-    /// Whether a block runs under this guard. It ends with the guard.
-    has_block: bool,
+    /// The block that runs under this guard. It ends with the guard.
+    block: Option<BlockKind>,
 }
 
 impl LockGuard {
@@ -360,24 +361,43 @@ impl LockGuard {
         let holds = acquisitions
             .iter()
             .map(|acquisition| Arc::clone(acquisition.hold.get().expect("the lock was granted")));
-        LockGuard { handle: LockHandle::new(holds.collect()), acquisitions, has_block: false }
+        LockGuard { handle: LockHandle::new(holds.collect()), acquisitions, block: None }
     }
 
-    /// Makes the locks outlast a close for as long as this guard exists. Call it before the work starts.
+    /// Makes the locks outlast a close or a loss for as long as this guard exists. Call it before the work
+    /// starts.
+    ///
+    /// # Errors
+    /// Fails if the close or the loss came first.
+    #[doc(hidden)]
+    pub fn start_block(&mut self) -> Result<(), Error> {
+        self.start(BlockKind::Run)
+    }
+
+    /// Like [`LockGuard::start_block`], for the work of an election, whose locks outlast only a close.
     ///
     /// # Errors
     /// Fails if the close came first.
     #[doc(hidden)]
-    pub fn start_block(&mut self) -> Result<(), Error> {
-        if std::mem::replace(&mut self.has_block, true) { Ok(()) } else { self.handle.count_block() }
+    pub fn start_term(&mut self) -> Result<(), Error> {
+        self.start(BlockKind::Term)
     }
 
-    /// Ends the block, if there is one. After a close, this releases its locks and waits for confirmation.
+    fn start(&mut self, kind: BlockKind) -> Result<(), Error> {
+        if self.block.is_some() {
+            return Ok(());
+        }
+        self.block = Some(kind);
+        self.handle.count_block(kind)
+    }
+
+    /// Ends the block, if there is one. After a close or a loss, this releases its locks and waits for
+    /// confirmation.
     pub(crate) async fn finish_block(&mut self) {
         self.end_set();
         let mut confirmations = Vec::new();
-        if std::mem::take(&mut self.has_block) {
-            self.handle.end_block(|| {
+        if let Some(kind) = self.block.take() {
+            self.handle.end_block(kind, || {
                 let (reply, confirmation) = oneshot::channel();
                 confirmations.push(confirmation);
                 Some(reply)
@@ -419,10 +439,10 @@ impl LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         self.end_set();
-        if self.has_block {
-            self.handle.end_block(|| {
+        if let Some(kind) = self.block {
+            self.handle.end_block(kind, || {
                 let delays_exit = self.host().runs_on_other_thread();
-                delays_exit.then(|| exit::track_release("releasing a lock after the close")).flatten()
+                delays_exit.then(|| exit::track_release("releasing a lock after its block")).flatten()
             });
         }
     }

@@ -207,7 +207,7 @@ impl Hold {
         self.session.handle().host()
     }
 
-    /// Returns the remaining lease time, and releases the lock if it is zero. A session can recover from
+    /// Returns the remaining lease time, and gives up the lock if it is zero. A session can recover from
     /// jeopardy, but cancelled work cannot.
     pub(crate) fn remaining(&self) -> Duration {
         let _guard = self.expiry_check.lock();

@@ -165,7 +165,7 @@ impl Lock {
     }
 
     /// Acquires the lock, runs `work` once, and releases the lock. If the lock is lost, `work` is cancelled
-    /// at its current `await`.
+    /// at its current `await`. If the cluster still has that lock, the client keeps it until `work` has ended.
     ///
     /// If the error type cannot be inferred, end the closure with `Ok::<_, Error>(())` or `anyhow::Ok(())`.
     ///

@@ -32,6 +32,13 @@ pub(crate) static TICKETS: AtomicU64 = AtomicU64::new(1);
 /// Resolves when the cell has confirmed a release or a close, or there is nothing left to wait for.
 pub(crate) type Confirmation = oneshot::Receiver<Result<Outcome, Error>>;
 
+/// The part of a client's close that continues in one cell.
+pub(crate) struct PendingClose {
+    pub(crate) confirmations: Vec<Confirmation>,
+    /// The holds that this close has left to their blocks.
+    pub(crate) kept: Vec<Arc<HoldState>>,
+}
+
 /// An established connection that passes between two drivers of one cell, which saves a handshake.
 pub(crate) struct Spare {
     pub(super) endpoint: String,
@@ -83,7 +90,7 @@ pub(crate) enum Command {
         reply: Option<ReplySender<Outcome>>,
         operation: Operation,
     },
-    /// The last block under a hold has ended after the close.
+    /// The last block under a hold has ended after the close, or after the loss of that hold.
     EndBlock {
         session: SessionKey,
         call: CallId,
@@ -135,7 +142,7 @@ pub(crate) enum Command {
     /// Closes all sessions and watches, and rejects new ones.
     CloseAll {
         mode: CloseMode,
-        reply: ReplySender<Vec<Confirmation>>,
+        reply: ReplySender<PendingClose>,
     },
     /// A guard saw its local deadline pass, so its lock is lost even if the session recovers.
     Expire {

@@ -21,6 +21,11 @@ impl Kept {
         self.holds.values().any(|calls| calls.contains(&call))
     }
 
+    pub(super) fn insert(&mut self, session: SessionKey, call: CallId) {
+        self.holds.entry(session).or_default().insert(call);
+        self.was_used = true;
+    }
+
     pub(super) fn forget(&mut self, session: SessionKey) {
         self.holds.remove(&session);
     }

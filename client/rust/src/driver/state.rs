@@ -1,5 +1,6 @@
 //! The state that a driver shares with sessions and holds.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
 
@@ -109,7 +110,10 @@ pub(crate) struct HoldState {
     /// Set once a wait of the same client has been logged as blocked by this hold.
     pub(crate) has_blocked_wait: AtomicBool,
     pub(crate) timer: OnceLock<HoldTimer>,
+    /// All running blocks. The close of the client seals this count.
     pub(crate) blocks: BlockCount,
+    /// The running blocks that keep a lost lock. The loss seals this count.
+    pub(crate) runs: BlockCount,
     /// Set if the hold was lost while a closed client kept it for a block.
     pub(crate) is_lost_after_close: AtomicBool,
 }
@@ -152,27 +156,37 @@ impl SetFlags {
     }
 }
 
-/// The number of running blocks under a hold, and whether its client is closed. They share one word, so that
-/// a block either starts before the close and is counted by it, or is refused.
+/// A number of running blocks under a hold, and whether the driver has sealed it. They share one word, so that
+/// a block either starts before the seal and is counted by the driver, or is refused.
 #[derive(Debug, Default)]
 pub(crate) struct BlockCount(AtomicU32);
 
 impl BlockCount {
-    const CLOSED: u32 = 1 << 31;
+    const SEALED: u32 = 1 << 31;
+    const PINNED: u32 = 1 << 30;
 
-    /// Returns whether the client is still open.
+    /// Returns whether the block may run.
     pub(crate) fn start(&self) -> bool {
-        self.0.fetch_add(1, Ordering::AcqRel) & Self::CLOSED == 0
+        self.0.fetch_add(1, Ordering::AcqRel) & Self::SEALED == 0
     }
 
-    /// Returns whether this was the last block, and the client is closed.
+    /// Returns whether this was the last block, and the count is sealed.
     pub(crate) fn end(&self) -> bool {
-        self.0.fetch_sub(1, Ordering::AcqRel) == Self::CLOSED + 1
+        self.0.fetch_sub(1, Ordering::AcqRel) == Self::SEALED + 1
     }
 
-    /// Returns whether a block is running.
-    pub(super) fn close(&self) -> bool {
-        self.0.fetch_or(Self::CLOSED, Ordering::AcqRel) & !Self::CLOSED > 0
+    /// Keeps the hold like a block that never ends, but without any work.
+    pub(crate) fn pin(&self) {
+        self.0.fetch_or(Self::PINNED, Ordering::AcqRel);
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.0.load(Ordering::Acquire) & !(Self::SEALED | Self::PINNED) > 0
+    }
+
+    /// Returns whether the hold must be kept.
+    pub(super) fn seal(&self) -> bool {
+        self.0.fetch_or(Self::SEALED, Ordering::AcqRel) & !Self::SEALED > 0
     }
 }
 
@@ -222,4 +236,10 @@ impl Drop for LossNotifier {
 
 pub(crate) fn log_loss(lock: &str, fence: FencingToken, reason: &str) {
     log!(WARN, lock = lock.to_owned(), fence = fence.0, reason = reason.to_owned(); "lock lost");
+}
+
+/// Lists the first three distinct lock names, for a log line.
+pub(crate) fn first_names<'a>(holds: impl Iterator<Item = &'a Arc<HoldState>>) -> String {
+    let names: BTreeSet<_> = holds.map(|hold| hold.name.as_str()).collect();
+    Vec::from_iter(names.into_iter().take(3)).join(", ")
 }

@@ -11,6 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, Span, dispatcher};
 
@@ -18,7 +19,7 @@ use crate::runtime::process::Process;
 
 /// Further events are dropped while this many wait for the output.
 const EVENTS_MAX: usize = 4_096;
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Event = Box<dyn FnOnce() + Send>;
 
@@ -74,6 +75,13 @@ pub fn flush() {
     let (done, written) = sync_channel::<()>(0);
     defer(move || drop(done));
     let _ = written.recv_timeout(FLUSH_TIMEOUT);
+}
+
+/// Like [`flush`], but asynchronous and without a time limit.
+pub(crate) async fn flushed() {
+    let (done, written) = oneshot::channel::<()>();
+    defer(move || drop(done));
+    let _ = written.await;
 }
 
 /// Like [`defer`], with the subscriber and the span of the calling thread.

@@ -13,10 +13,10 @@ use crate::{Error, ErrorKind, Lock, LockHandle, blocking};
 const SECOND: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(100);
 
-type Run = Pin<Box<dyn Future<Output = Result<(), Error>>>>;
+pub(super) type Run = Pin<Box<dyn Future<Output = Result<(), Error>>>>;
 
 /// Starts a block and stops polling it, so that its work cannot end.
-async fn stuck(lock: Lock) -> (Run, LockHandle) {
+pub(super) async fn stuck(lock: Lock) -> (Run, LockHandle) {
     let (sender, handle) = tokio::sync::oneshot::channel();
     let mut run: Run = Box::pin(lock.run(async move |handle| {
         sender.send(handle).unwrap();
@@ -61,6 +61,36 @@ async fn only_the_locks_of_running_blocks_outlast_the_close() {
         (1, 1),
         "{text}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn pending_close_names_three_locks_whose_work_is_still_running() {
+    let log = Log::capture();
+    let cell = Cell::new();
+    let client = cell.client();
+    tokio::spawn(client.lock("/ls/demo/a").run(async |_| pending::<Result<(), Error>>().await));
+    let _guard = client.lock("/ls/demo/b").acquire().await.unwrap();
+    let _run = stuck(client.locks(["c", "d", "e", "f"].map(|name| format!("/ls/demo/{name}")))).await;
+    client.close().await;
+    let text = log.finish();
+    let warnings: Vec<_> = text.lines().filter(|line| line.contains("close is still pending")).collect();
+    assert!(
+        matches!(warnings[..], [line] if line.contains("\"/ls/demo/c, /ls/demo/d, /ls/demo/e\"")),
+        "{text}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn unconfirmed_close_without_work_is_not_logged() {
+    let log = Log::capture();
+    let cell = Cell::new();
+    let client = cell.client();
+    tokio::spawn(client.partitions(NAME, 2).run(async |_| pending::<Result<(), Error>>().await));
+    sleep(SECOND).await;
+    cell.partition(&client);
+    client.close().await;
+    sleep(2 * TTL).await;
+    assert!(!log.finish().contains("close is still pending"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::{Log, NAME};
+use crate::driver::handle::CloseMode;
 use crate::testing::Cell;
 use crate::{Error, LockHandle, Shutdown, blocking};
 
@@ -44,6 +45,42 @@ async fn error_after_a_loss_or_a_release_request_is_logged() {
     });
     assert_eq!(timeout(SECOND, lead).await, Ok(Ok(())));
     assert_eq!(log.finish().matches(&failure().unwrap_err().to_string()).count(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_work_that_fails_by_itself_logs_the_end_of_its_election() {
+    for ending in ["failure", "resignation", "success", "shutdown", "close"] {
+        let log = Log::capture();
+        let client = Cell::new().client();
+        let shutdown = Shutdown::new();
+        let lead = client.lock(NAME).lead_until(shutdown.triggered(), async |handle| {
+            match ending {
+                "resignation" => handle.resign(),
+                "success" => return Ok(()),
+                "shutdown" => {
+                    shutdown.trigger();
+                    handle.stop_requested().await;
+                }
+                "close" => drop(client.start_close(CloseMode::AfterBlocks)),
+                _ => {}
+            }
+            failure()
+        });
+        assert_eq!(lead.await.is_ok(), ending == "success");
+        let error = failure().unwrap_err().to_string();
+        let text = log.finish();
+        let warnings: Vec<_> = text.lines().filter(|line| line.contains("election ended")).collect();
+        assert_eq!(warnings.len(), usize::from(matches!(ending, "failure" | "resignation")), "{ending}");
+        assert!(warnings.iter().all(|line| line.contains(NAME) && line.contains(&error)), "{text}");
+    }
+}
+
+#[test]
+fn failed_blocking_work_logs_the_end_of_its_election() {
+    let log = Log::capture();
+    let client = blocking::Client::from(Cell::new().client());
+    assert_eq!(client.lock(NAME).lead(|_| failure()), failure());
+    assert_eq!(log.finish().matches("election ended").count(), 1);
 }
 
 #[tokio::test(start_paused = true)]

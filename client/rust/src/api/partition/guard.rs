@@ -4,6 +4,7 @@ use std::ops::Deref;
 
 use tokio::sync::oneshot;
 
+use crate::api::block::BlockKind;
 use crate::api::guard::LockHandle;
 
 /// A partition that this worker owns. It dereferences to the [`LockHandle`] of its slot, which has its fence.
@@ -48,7 +49,7 @@ impl PartitionGuard {
     /// Dropping the guard drops `running`.
     pub(super) fn new(partition: Partition, running: oneshot::Sender<()>) -> PartitionGuard {
         // If the close came first, the partition is invalid, and its work does not start.
-        let _ = partition.count_block();
+        let _ = partition.count_block(BlockKind::Term);
         PartitionGuard { partition, _running: running }
     }
 
@@ -70,6 +71,6 @@ impl Drop for PartitionGuard {
     fn drop(&mut self) {
         self.partition.invalidate();
         // The membership waits for the confirmation.
-        self.partition.end_block(|| None);
+        self.partition.end_block(BlockKind::Term, || None);
     }
 }

@@ -93,8 +93,8 @@ impl<'a> Membership<'a> {
             close(session).await;
             return Ok(None);
         };
-        // This block never ends, so a closed client keeps the hold until the membership closes the session.
-        member.state().blocks.start();
+        // A closed client keeps the hold until the membership closes the session.
+        member.state().blocks.pin();
         let lock = client.lock(pool.partitions_lock()).permits(options.count).value(options.address.clone());
         let (name, mode) = lock.single("a partition")?;
         Ok(Some(Membership {
