@@ -140,19 +140,28 @@ impl Client {
     }
 
     /// Starts with the first poll, and continues in the background if the task is cancelled. With `now`, it does
-    /// not wait for running blocks.
+    /// not wait for running blocks. With `briefly`, the task ends after 2 s, once any warning is in the buffer.
     ///
-    /// The task also drops the client, which flushes the cancellation of any lease acquire.
-    fn close(&self, now: bool) -> Task {
+    /// If the close finishes, the task also drops the client, which flushes the cancellation of any lease
+    /// acquire.
+    fn close(&self, now: bool, briefly: bool) -> Task {
         let mode = if now { CloseMode::Now } else { CloseMode::AfterBlocks };
         let inner = self.inner.get().cloned().unwrap_or_default();
         Task::new(async move {
-            if let Some(finished) = inner.cloned().map(|client| client.start_close(mode)) {
-                finished.await;
-                inner.take();
+            let Some(closing) = inner.cloned().map(|client| client.start_close(mode)) else { return Ok(()) };
+            if !briefly {
+                closing.wait().await;
+            } else if !closing.wait_briefly().await {
+                return Ok(());
             }
+            inner.take();
             Ok(())
         })
+    }
+
+    /// Returns whether a close has finished. A forked child has nothing to close.
+    fn has_closed(&self) -> bool {
+        self.inner.get().map_or(true, |inner| inner.is_empty())
     }
 
     fn lock(&self, names: Vec<String>, options: LockOptions) -> Result<Lock> {

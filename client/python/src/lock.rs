@@ -133,9 +133,11 @@ impl Hold {
         self.0.is_inherited()
     }
 
-    /// Makes the lock outlast a close until it is released. An inherited block does nothing.
-    fn start_block(&self) -> Result<()> {
+    /// Makes the lock outlast a close until it is released, and a loss too unless the block is a leader's term.
+    /// An inherited block does nothing.
+    fn start_block(&self, is_term: bool) -> Result<()> {
         let start = |guard: &mut Guard| match guard {
+            Guard::Lock(guard) if is_term => guard.start_term(),
             Guard::Lock(guard) => guard.start_block(),
             Guard::Partition(_) => Ok(()),
         };

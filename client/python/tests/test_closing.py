@@ -153,6 +153,33 @@ def test_pending_close_warns_once_and_ends_with_the_process(server: Server, spaw
     server.wait_for(NAME, holders=0, timeout=0)
 
 
+@pytest.mark.parametrize("close", ["client.close()", "asyncio.run(client.aclose())"])
+def test_pending_close_is_logged_before_it_returns(server: Server, spawn: Spawn, close: str) -> None:
+    process = spawn(f"""
+        client = lockstep.{"AsyncClient" if "aclose" in close else "Client"}(ttl=60)
+        started = threading.Event()
+
+        async def work_async():
+            async with client.lock(NAME):
+                started.set()
+                time.sleep(600)
+
+        def work():
+            if isinstance(client, lockstep.AsyncClient):
+                asyncio.run(work_async())
+            with client.lock(NAME):
+                started.set()
+                time.sleep(600)
+
+        threading.Thread(target=work, daemon=True).start()
+        started.wait()
+        {close}
+        os._exit(0)
+    """)
+    (warning,) = process.communicate(timeout=30)[1].splitlines()
+    assert "close is still pending" in warning and NAME in warning
+
+
 def lines_run_by_close() -> int:
     """Close a new client, and count the lines that it runs in the module that tracks holds."""
     client = Client()

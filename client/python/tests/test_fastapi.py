@@ -91,6 +91,43 @@ async def test_lifespan_ends_only_after_a_running_request(lockstep_client: Clien
         await request
 
 
+async def test_election_survives_failed_work_and_ends_with_the_lifespan(
+    lockstep_client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    runs: list[tuple[int, float]] = []
+    is_running = asyncio.Event()
+
+    async def run_due_jobs(fence: int) -> None:
+        runs.append((fence, time.monotonic()))
+        if len(runs) == 1:
+            raise ConnectionError("the database is down")
+        is_running.set()
+
+    names: dict[str, Any] = {"run_due_jobs": run_due_jobs}
+    exec(example("async def campaign("), names)
+    app = names["app"]
+    async with app.router.lifespan_context(app):
+        await asyncio.wait_for(is_running.wait(), 30)
+    assert runs[1][0] > runs[0][0] and runs[1][1] - runs[0][1] > 4
+    assert lockstep_client.list_locks("/ls/shop") == []
+    assert "election ended" in caplog.text and "the database is down" in caplog.text
+
+
+async def test_lifespan_does_not_wait_for_the_next_campaign(lockstep_client: Client) -> None:
+    has_failed = asyncio.Event()
+
+    async def run_due_jobs(fence: int) -> None:
+        asyncio.get_running_loop().call_later(0.5, has_failed.set)
+        raise ConnectionError("the database is down")
+
+    names: dict[str, Any] = {"run_due_jobs": run_due_jobs}
+    exec(example("async def campaign("), names)
+    async with names["lifespan"](names["app"]):
+        await asyncio.wait_for(has_failed.wait(), 30)
+        stopped_at = time.monotonic()
+    assert time.monotonic() - stopped_at < 3
+
+
 async def test_dependency_refuses_a_route_that_runs_on_a_thread(lockstep_client: Client) -> None:
     app = FastAPI()
 

@@ -16,7 +16,14 @@ from conftest import NAME, wait_until
 from lockstep import Client
 
 WEB_APP = f"""
-import atexit, threading, lockstep
+import atexit, threading
+
+@atexit.register
+def check_at_exit():
+    if holds:
+        print("held in the last exit handler:", holds[0].held, flush=True)
+
+import lockstep
 
 client = lockstep.Client(ttl=60)
 holds = []
@@ -109,6 +116,7 @@ def test_web_worker_locks_and_releases_at_exit(lockstep_client: Client, tmp_path
         assert process.wait(30) == 0
     log = (tmp_path / "log").read_text()
     assert "panic" not in log and "Traceback" not in log and "locked at exit" in log
+    assert "held in the last exit handler: True" in log
     assert lockstep_client.list_locks("/ls/test") == []
 
 

@@ -1,17 +1,21 @@
 """Logging never changes the result of a call."""
 
+import asyncio
+import contextlib
 import io
 import logging
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from conftest import NAME
-from lockstep import Client, Listener, LockLostError
+from lockstep import AsyncClient, Client, ClosedError, Listener, LockLostError
 from lockstep.testing import Server
 
 
@@ -123,3 +127,38 @@ print(client.lock("{NAME}").lead(work))
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert result.stdout == "finished\n", result.stderr
     assert "lock lost" in (tmp_path / "log").read_text()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("ending", ["failure", "shutdown", "close", "loss"])
+def test_only_work_that_fails_by_itself_logs_the_end_of_its_election(
+    server: Server, caplog: pytest.LogCaptureFixture, ending: str, is_async: bool
+) -> None:
+    client: Any = AsyncClient() if is_async else Client()
+    stop = asyncio.Event() if is_async else threading.Event()
+    endings = [ending, "shutdown"]
+
+    def work(hold: Any) -> None:
+        match endings.pop(0):
+            case "shutdown":
+                stop.set()
+            case "close" if not is_async:
+                client.close()
+            case "loss":
+                server.revoke(NAME)
+        raise ValueError("the database\nis down")
+
+    async def work_async(hold: Any) -> None:
+        if ending == "close":
+            with contextlib.suppress(asyncio.CancelledError):
+                await client.aclose()
+        work(hold)
+
+    with pytest.raises(ClosedError if ending == "close" else ValueError):
+        if is_async:
+            asyncio.run(client.lock(NAME).lead_until(stop, work_async))
+        else:
+            client.lock(NAME).lead_until(stop, work)
+    warnings = [message for message in caplog.messages if "election ended" in message]
+    assert len(warnings) == (ending == "failure")
+    assert all(NAME in line and "is down" in line and "\n" not in line for line in warnings)

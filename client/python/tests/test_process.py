@@ -2,7 +2,9 @@
 
 import signal
 import subprocess
+import sys
 import textwrap
+from pathlib import Path
 
 import pytest
 
@@ -93,6 +95,65 @@ def test_exit_releases_locks_and_stops_daemon_threads(server: Server, spawn: Spa
     assert_clean_exit(process, 0 if end == "pass" else 3)
     server.wait_for(NAME, holders=0, timeout=0)
     server.wait_for("/ls/test/async", holders=0, timeout=0)
+
+
+def test_exit_releases_only_after_handlers_that_precede_the_import(server: Server) -> None:
+    script = f"""
+        import atexit, threading
+
+        def work():
+            with client.lock("{NAME}") as hold:
+                started.set()
+                is_exiting.wait()
+                print(hold.held, client.get("{NAME}").holder_count)
+
+        @atexit.register
+        def finish_work():
+            is_exiting.set()
+            worker.join()
+
+        import lockstep
+        client = lockstep.Client(ttl=60)
+        other = client.lock("/ls/test/other").acquire()
+        started, is_exiting = threading.Event(), threading.Event()
+        worker = threading.Thread(target=work, daemon=True)
+        worker.start()
+        started.wait()
+    """
+    command = [sys.executable, "-c", textwrap.dedent(script)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (result.stdout, result.stderr, result.returncode) == ("True 1\n", "", 0)
+    server.wait_for("/ls/test/other", holders=0, timeout=0)
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_multiprocessing_child_can_use_locks_on_its_threads(
+    server: Server, tmp_path: Path, method: str
+) -> None:
+    """A child clears the exit handlers that it inherits, which must not pass for an exit."""
+    script = f"""
+        import multiprocessing, threading, lockstep
+
+        client = lockstep.Client(ttl=60)
+
+        @client.lock("{NAME}")
+        def work(hold):
+            print(hold.held)
+
+        def child():
+            thread = threading.Thread(target=work)
+            thread.start()
+            thread.join()
+
+        if __name__ == "__main__":
+            process = multiprocessing.get_context("{method}").Process(target=child)
+            process.start()
+            process.join()
+    """
+    (tmp_path / "main.py").write_text(textwrap.dedent(script))
+    command = [sys.executable, "-W", "ignore:This process", str(tmp_path / "main.py")]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (result.stdout, result.stderr, result.returncode) == ("True\n", "", 0)
 
 
 def test_exit_is_bounded_during_an_outage(server: Server, spawn: Spawn) -> None:

@@ -24,7 +24,7 @@ from ._base import (
     seconds,
 )
 from ._cancellation import Canceller
-from ._closing import CLOSE_TIMEOUT, closing
+from ._closing import closing
 from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_unfinished
 from ._errors import ClosedError, LockstepError
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
@@ -55,7 +55,7 @@ class AsyncClient(BaseClient):
         """
         if client := self._mark_closed():
             with closing(client) as task:
-                await wait(task, CLOSE_TIMEOUT)
+                await wait(task)
 
     async def __aenter__(self) -> Self:
         return self
@@ -213,7 +213,7 @@ class AsyncLock(BaseLock):
 
         `work` must return once `hold.stop_requested` is true. Only a loss cancels it.
         Once it has stopped, the client releases the lock and campaigns again. An exception that follows
-        a loss or a release request is only logged.
+        a loss or a release request is only logged. Any other exception ends the election.
         """
         return cast(T, await self.lead_until(asyncio.Event(), work))
 
@@ -242,7 +242,10 @@ class AsyncLock(BaseLock):
                     return result
             except Exception as error:
                 # The error may have replaced a cancellation of this call.
-                if not hold or _cancellations() > cancellations or not hold._excuse(error):
+                if not hold or _cancellations() > cancellations:
+                    raise
+                if not hold._excuse(error):
+                    hold._log_election_end(error)
                     raise
             finally:
                 scope.release()
@@ -363,7 +366,7 @@ class AsyncHold(AsyncHandle):
     def _start_block(self) -> Self:
         task = asyncio.current_task()
         assert task, "a block must run in a task"
-        self._hold.start_block()
+        self._hold.start_block(is_term=self._stop is not None)
         self._canceller = Canceller(self, task)
         return self
 

@@ -28,8 +28,10 @@ from ._errors import (
     OutcomeUnknownError,
     UnavailableError,
 )
+from ._exit import after_exit_handlers
 from ._listener import Listener, listeners
 from ._log import log
+from ._loss import LossTimer
 from ._scope import Scoped
 from ._wait import WaitTimeoutError, begin_exit, checkpoint
 
@@ -395,6 +397,8 @@ class BaseHold(Scoped):
         self._was_lost = False
         # The thread that runs this hold's `with` block.
         self._block_thread: int | None = None
+        # Set for a blocking `with` block that keeps its lock after a loss.
+        self._loss_timer: LossTimer | None = None
 
     def _register(self) -> Self:
         """Keep the lock until it is released. Before this call, dropping the hold releases it."""
@@ -442,7 +446,10 @@ class BaseHold(Scoped):
     def remaining(self) -> float:
         """The seconds for which the lock is certain to last. Each keep-alive extends this."""
         checkpoint()
-        return 0.0 if self._is_released else self._hold.remaining()
+        remaining = 0.0 if self._is_released else self._hold.remaining()
+        if remaining == 0:
+            self._check_loss()
+        return remaining
 
     @property
     def release_requested(self) -> bool:
@@ -478,8 +485,16 @@ class BaseHold(Scoped):
             if self._is_released:
                 raise self._lost_error()
             return self._hold.grant(name)
+        except LockLostError:
+            self._check_loss()
+            raise
         finally:
             checkpoint()
+
+    def _check_loss(self) -> None:
+        """Start the timer of a block that keeps a lost lock."""
+        if self._loss_timer and not self._is_released and self._hold.remaining() == 0:
+            self._loss_timer.start()
 
     def _lost_error(self) -> LockLostError:
         return LockLostError(f"{', '.join(self._names)} is no longer held; stop any work that depends on it")
@@ -505,8 +520,16 @@ class BaseHold(Scoped):
         log(logging.WARNING, "the work of the leader of %s failed after it had to stop", locks, error=error)
         return True
 
+    def _log_election_end(self, error: Exception) -> None:
+        """An election often runs in a task or thread whose result is not read before the shutdown."""
+        if not self._client._is_closed and not (self._stop and self._stop.is_set()):
+            message = "election ended because its work failed; this client no longer campaigns for %s: %r"
+            log(logging.WARNING, message, ", ".join(self._names), error, error=error)
+
     def _release_in_background(self) -> None:
         self._hold.release_in_background()
+        if self._loss_timer:
+            self._loss_timer.cancel()
         self._client._forget(self._hold)
 
     @contextlib.contextmanager
@@ -640,8 +663,12 @@ def ending_block(error: BaseException | None) -> contextlib.suppress:
     return contextlib.suppress(WaitTimeoutError, LockstepError)
 
 
-@atexit.register
 def _close_clients() -> None:
     begin_exit()
     for client in list(_native_clients):
         close_now(client)
+
+
+# This delivers the pending warnings and events before `logging` closes its handlers.
+atexit.register(checkpoint)
+after_exit_handlers(_close_clients)

@@ -4,7 +4,7 @@ import asyncio
 
 from ._base import BaseHold
 from ._native import Task
-from ._wait import wait
+from ._wait import checkpoint, wait
 
 _REPEAT_SECONDS = 0.25
 # More than the iterations of the event loop that one `wait_for` takes.
@@ -41,3 +41,5 @@ class Canceller:
                 return
             self._count += 1
             await asyncio.sleep(_REPEAT_SECONDS)
+            # A stuck block may make no call that would log the warning about its lock.
+            checkpoint()

@@ -8,28 +8,24 @@ from collections.abc import Iterator
 from . import _native
 from ._wait import WaitTimeoutError, block
 
-# How long a close waits for the running blocks and for confirmation.
-CLOSE_TIMEOUT = 2.0
-# How long it waits if it is called inside a block, which cannot end meanwhile. A signal handler often is.
+# How long a close waits inside a block, which cannot end meanwhile. A signal handler often runs in one.
 NESTED_CLOSE_TIMEOUT = 0.25
 
 
 @contextlib.contextmanager
 def closing(client: _native.Client) -> Iterator["_native.Task[object]"]:
-    """Provide the task to wait for. If that wait times out or is interrupted, a daemon thread takes over."""
+    """Provide the task to wait for, which takes up to 2 s. A daemon thread follows an unfinished close."""
     try:
-        yield client.close(now=False)
-    except WaitTimeoutError:
-        _follow(client)
-    except BaseException:
-        _follow(client)
-        raise
+        with contextlib.suppress(WaitTimeoutError):
+            yield client.close(now=False, briefly=True)
+    finally:
+        if not client.has_closed():
+            _follow(client)
 
 
 def close_now(client: _native.Client) -> None:
     """Release the locks of running blocks too."""
-    with contextlib.suppress(WaitTimeoutError):
-        block(client.close(now=True), CLOSE_TIMEOUT)
+    block(client.close(now=True, briefly=True))
 
 
 def _follow(client: _native.Client) -> None:
@@ -39,5 +35,5 @@ def _follow(client: _native.Client) -> None:
         return
     with contextlib.suppress(RuntimeError):
         threading.Thread(
-            target=lambda: block(client.close(now=False)), name="lockstep-close", daemon=True
+            target=lambda: block(client.close(now=False, briefly=False)), name="lockstep-close", daemon=True
         ).start()

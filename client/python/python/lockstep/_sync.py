@@ -25,9 +25,10 @@ from ._base import (
     ending_block,
     seconds,
 )
-from ._closing import CLOSE_TIMEOUT, NESTED_CLOSE_TIMEOUT, closing
+from ._closing import NESTED_CLOSE_TIMEOUT, closing
 from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_unfinished
 from ._errors import ClosedError
+from ._loss import LossTimer
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
 from ._scope import enters, exits
@@ -55,7 +56,7 @@ class Client(BaseClient):
         A block is stopped as after a loss, but keeps its lock until it ends. Other holds are released at
         once. This waits up to 2 s for the blocks and the releases, which then continue in the background.
         """
-        timeout = NESTED_CLOSE_TIMEOUT if self._has_block_on_this_thread() else CLOSE_TIMEOUT
+        timeout = NESTED_CLOSE_TIMEOUT if self._has_block_on_this_thread() else None
         if client := self._mark_closed():
             with closing(client) as task:
                 block(task, timeout)
@@ -140,7 +141,8 @@ class Lock(BaseLock):
     """A description of a lock, from `Client.lock` or `Client.semaphore`.
 
     `with lock.acquire() as hold:` acquires and releases it, any number of times and on any thread. The block
-    raises `LockLostError` at its end if the lock was lost in the meantime.
+    raises `LockLostError` at its end if the lock was lost in the meantime. If the cluster still has that
+    lock, the client keeps it until then.
 
     `with client.lock(name) as hold:` is a short form. It works once per `Lock` object.
     """
@@ -200,7 +202,7 @@ class Lock(BaseLock):
         """Call `work` each time this client is elected, until it returns with the lock held.
 
         `work` must return once `hold.stop_requested` is true. After a loss or a release request, the client
-        campaigns again, and only logs an exception from `work`.
+        campaigns again, and only logs an exception from `work`. Any other exception ends the election.
         """
         return cast(T, self.lead_until(threading.Event(), work))
 
@@ -227,7 +229,10 @@ class Lock(BaseLock):
                 if not hold._was_lost and not has_resigned:
                     return result
             except Exception as error:
-                if not hold or not hold._excuse(error):
+                if not hold:
+                    raise
+                if not hold._excuse(error):
+                    hold._log_election_end(error)
                     raise
             finally:
                 scope.release()
@@ -299,6 +304,7 @@ class Handle(BaseHold):
             block(self._ending(margin), seconds(timeout))
         except WaitTimeoutError:
             return False
+        self._check_loss()
         return True
 
     def wait_stop_requested(self, timeout: Duration | None = None) -> bool:
@@ -313,6 +319,7 @@ class Handle(BaseHold):
             block(self._hold.ending(timedelta(), True), seconds(timeout))
         except WaitTimeoutError:
             return False
+        self._check_loss()
         return self.release_requested
 
 
@@ -333,7 +340,10 @@ class Hold(Handle):
         self._end_block(error)
 
     def _start_block(self) -> Self:
-        self._hold.start_block()
+        is_term = self._stop is not None
+        self._hold.start_block(is_term)
+        if not is_term:
+            self._loss_timer = LossTimer()
         self._block_thread = threading.get_ident()
         return self
 
