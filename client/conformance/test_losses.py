@@ -119,11 +119,13 @@ def test_outage_frees_everything_but_the_lock_of_a_running_block(cluster, start,
     queue_rivals(cluster, rival, name, "slow", "medium", "prompt", "explicit", "delayed", "election")
 
     with cluster.killed(*NODES):
-        worker.expect("explicit", "lost")
+        worker.expect("delayed", "lost")
+        lost_at = time.monotonic() - SLACK
         for id in ("slow", "medium"):
             worker.expect_no_fence(id)
         worker.ask("release prompt", "error")
-    returned_at = time.monotonic()
+    # Rust and Python count a lock-delay from the loss, and the others from their first renewal.
+    delayed_at = lost_at if worker.language in NATIVE else time.monotonic()
     for id in ("prompt", "explicit", "election"):
         rival.expect(id, "acquired", timeout=HANDOVER)
     rival.release("busy")
@@ -132,7 +134,7 @@ def test_outage_frees_everything_but_the_lock_of_a_running_block(cluster, start,
     worker.ask("release medium", "error")
     rival.expect("medium", "acquired", timeout=1 + SLACK)
     rival.expect("delayed", "acquired", timeout=LOCK_DELAY + HANDOVER)
-    assert time.monotonic() - returned_at >= LOCK_DELAY, "the lock-delay was cut short"
+    assert time.monotonic() - delayed_at >= LOCK_DELAY, "the lock-delay was cut short"
 
     expect_kept(cluster, worker, rival, name, fence)
     assert [line for line in warnings(worker, KEPT) if f"{name}-slow" in line] and len(warnings(worker, KEPT)) == 1
