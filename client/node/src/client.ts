@@ -1,6 +1,7 @@
 // The entry point of the API, and the loop that makes an acquire outlast sessions and lease keys.
 
 import { AsyncResource } from "node:async_hooks";
+import { beginBlock } from "./block.js";
 import { detach } from "./context.js";
 import {
   ClosedError,
@@ -180,7 +181,8 @@ export class Client implements AsyncDisposable {
    * up to 2 s to leave the queue, and the promise resolves.
    * Unless the lock is lost, it stays held until `work` ends, so that `work` can finish its writes.
    *
-   * If `work` returns or throws by itself, the client resigns, and the promise resolves or rejects.
+   * If `work` returns or throws by itself, the client resigns, and the promise resolves or rejects. An error is
+   * also logged.
    */
   async lead(
     name: string,
@@ -322,8 +324,8 @@ export class Client implements AsyncDisposable {
 
   /**
    * Abandons pending calls, and ends all locks except leases: their signals abort, and their fences become invalid.
-   * A lock under {@link withLock}, {@link withLocks}, {@link lead} or {@link partitions} stays held until its work has
-   * ended. Any other lock is released at once.
+   * A lock under {@link withLock}, {@link withLocks}, `await using`, {@link lead} or {@link partitions} stays held until
+   * its work has ended. Any other lock is released at once.
    *
    * It waits at most 2 s for that work and the releases, and the close then continues in the background. In an
    * outage, the locks expire with their session. Calling it again is harmless.
@@ -345,14 +347,17 @@ export class Client implements AsyncDisposable {
       for (const session of sessions) session.close();
     }
     await keepProcessAlive(waitAtMost(CLEANUP_WAIT_MS, this.#transport.close(error)));
+    const { keptNames, log } = this.#transport;
+    if (keptNames.length > 0) log.onClosePending(keptNames);
     this.#closeReturned.abort(error);
   }
 
   async #runHolding<H extends Hold | HoldSet, T>(held: H, work: (held: H) => T | PromiseLike<T>): Promise<T> {
     // A close directly after the grant has already released the lock.
     this.#closed.throwIfAborted();
-    held.enterBlock();
     try {
+      if (held instanceof HoldSet) held.beginBlock();
+      else beginBlock([held]);
       const result = await keepProcessAlive(work(held), this.#closeReturned);
       if (!(await held.release())) throw held.loss;
       return result;
@@ -375,8 +380,12 @@ export class Client implements AsyncDisposable {
     } catch (error) {
       if (hold.stop.hasCaused(error)) return true;
       const wasStopped = hold.releaseRequest.aborted || hold.hasDoubtStopped(error);
+      const wasShutDown = shutdown.aborted;
       // The resource can learn of a forced revoke before a keep-alive does, so the release must rule out a loss.
-      if (!wasStopped && !hold.loss && (await hold.release())) throw error;
+      if (!wasStopped && !hold.loss && (await hold.release())) {
+        if (!wasShutDown) this.#transport.log.onElectionEnded(hold.name, describeError(error));
+        throw error;
+      }
       // For example, the resource has rejected the old fence.
       this.#transport.log.warn(`the former leader of ${hold.name} failed: ${describeError(error)}`);
       return true;

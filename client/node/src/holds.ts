@@ -2,6 +2,7 @@
 //
 // Leases are not listed, because any process that has the key may have released them.
 
+import { beginBlock } from "./block.js";
 import { OWN_HOLD } from "./errors.js";
 import type { Hold, Lock } from "./lock.js";
 import type { Log } from "./log.js";
@@ -137,7 +138,11 @@ class Handle implements Lock {
     return this.#hold.release();
   }
 
-  async [Symbol.asyncDispose](): Promise<void> {
-    await this.release();
+  /** `await using` reads this at its declaration, which is the only sign that a block has begun. */
+  get [Symbol.asyncDispose](): () => Promise<void> {
+    beginBlock([this.#hold]);
+    return async () => {
+      await this.release();
+    };
   }
 }

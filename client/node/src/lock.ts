@@ -95,6 +95,7 @@ export class Hold implements Lock {
   #release: Promise<boolean> | undefined;
   #isInBlock = false;
   #isKept = false;
+  #outlastsLoss = false;
   #released: Scope | undefined;
 
   constructor(transport: Transport, name: string, grant: Grant, backing: Backing) {
@@ -195,6 +196,11 @@ export class Hold implements Lock {
     return this.#isKept && !this.#release;
   }
 
+  /** Whether a block keeps the hold in the cluster even after its session is lost, and has yet to release it. */
+  get outlastsLoss(): boolean {
+    return this.#outlastsLoss && !this.#release;
+  }
+
   /** Aborts when the release starts. Only a close needs it, so it is created on demand. */
   get released(): Scope {
     this.#released ??= new Scope();
@@ -203,8 +209,9 @@ export class Hold implements Lock {
   }
 
   /** Leaves the release to the caller even if the client is closed, because work is about to run under the hold. */
-  enterBlock(): void {
+  enterBlock({ outlastsLoss = false } = {}): void {
     this.#isInBlock = true;
+    this.#outlastsLoss = outlastsLoss;
   }
 
   joinSet(set: ParentSet): void {

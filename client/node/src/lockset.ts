@@ -1,5 +1,6 @@
 // Several locks that are acquired and released together.
 
+import { beginBlock } from "./block.js";
 import { invalid, type LockLostError } from "./errors.js";
 import type { Hold, Lock } from "./lock.js";
 import { Scope } from "./scope.js";
@@ -72,8 +73,8 @@ export class HoldSet implements LockSet {
     return this.#holds.find((lock) => lock.loss)?.loss;
   }
 
-  enterBlock(): void {
-    for (const hold of this.#holds) hold.enterBlock();
+  beginBlock(): void {
+    beginBlock(this.#holds);
   }
 
   fenceOf(name: string): bigint {
@@ -87,7 +88,11 @@ export class HoldSet implements LockSet {
     return (await Promise.all(this.#holds.map((lock) => lock.release()))).every(Boolean);
   }
 
-  async [Symbol.asyncDispose](): Promise<void> {
-    await this.release();
+  /** `await using` reads this at its declaration, which is the only sign that a block has begun. */
+  get [Symbol.asyncDispose](): () => Promise<void> {
+    this.beginBlock();
+    return async () => {
+      await this.release();
+    };
   }
 }

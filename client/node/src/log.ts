@@ -4,6 +4,7 @@ import type { Logger } from "./settings.js";
 
 const RETRY_INTERVAL_MS_MIN = 10_000;
 const RETRY_INTERVAL_MS_MAX = 60_000;
+const NAMES_MAX = 3;
 const STUCK_BATCH_MS = 100;
 const SUMMARY_INTERVAL_MS = 10_000;
 
@@ -55,10 +56,20 @@ export class Log {
     this.#missingLeaders.reset();
   }
 
-  onClosePending(): void {
+  onClosePending(names: string[]): void {
     this.warn(
-      "close is still pending, because locks stay held until their work has ended; end the work when its signal aborts",
+      `close is still pending, because the work under ${listSome(names)} has not ended; end the work when its signal aborts`,
     );
+  }
+
+  onLostLockKept(names: string[]): void {
+    this.warn(
+      `a lost lock is still kept, because the work under ${listSome(names)} has not ended; end the work when its signal aborts`,
+    );
+  }
+
+  onElectionEnded(name: string, cause: string): void {
+    this.warn(`election ended, because the work of the leader of ${name} failed: ${cause}`);
   }
 
   /** Partitions that were told to stop together share one line. */
@@ -127,6 +138,11 @@ export class FailureLog {
   }
 }
 
-function andOthers({ length }: unknown[]): string {
-  return length > 1 ? ` (and ${length - 1} more)` : "";
+function andOthers({ length }: unknown[], shown = 1): string {
+  return length > shown ? ` (and ${length - shown} more)` : "";
+}
+
+function listSome(names: string[]): string {
+  const distinct = [...new Set(names)];
+  return distinct.slice(0, NAMES_MAX).join(", ") + andOthers(distinct, NAMES_MAX);
 }

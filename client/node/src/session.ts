@@ -4,6 +4,7 @@
 
 import { hasCode } from "./errors.js";
 import { CLIENT_CLOSED, Hold } from "./lock.js";
+import { type Ending, LostSession } from "./loss.js";
 import { type Grant, SESSION_ENDED, validUntil } from "./protocol.js";
 import { type LockRequest, type Miss, missOf } from "./request.js";
 import { Scope, untilAborted } from "./scope.js";
@@ -29,6 +30,8 @@ interface Claim {
   /** 0 until the acquire is sent. */
   requestId: number;
   hold?: Hold;
+  /** Identifies the grant in its release. */
+  token?: string;
   maxHold?: Deadline;
   /** Whether a repeat of the acquire is asking for the rest of the max-hold. */
   isConfirming?: boolean;
@@ -57,7 +60,10 @@ export class Session {
   readonly #transport: Transport;
   readonly #onEnd: () => void;
   readonly #life = new Scope();
-  /** Outlasts a session that the cluster has ended, so that each pending release learns whether it was in time. */
+  /**
+   * Lasts while blocks keep a lost session. It also outlasts a session that the cluster has ended, so that each pending
+   * release learns whether it was in time.
+   */
   readonly #calls = new Scope();
   /** The acquires that wait for the open. A shared promise would retain abandoned ones throughout an outage. */
   readonly #openWaiters = new Set<OpenWaiter>();
@@ -77,6 +83,10 @@ export class Session {
   #lastRequestId = 0;
   #changeCounter = "0";
   #isRefreshing = false;
+  /** Whether the client was closed before the deadline. */
+  #wasClosedInTime = false;
+  /** Set if the deadline has passed under running blocks. */
+  #lost: LostSession<Claim> | undefined;
   #closed: Promise<unknown> = Promise.resolve();
   /** Ends the pause before the next keep-alive. */
   #wake: (() => void) | undefined;
@@ -134,7 +144,8 @@ export class Session {
     } finally {
       scope.close();
       this.#countPending(request, -1);
-      if (!claim.hold) this.#forget(claim);
+      // A lost session has yet to cancel the wait.
+      if (!claim.hold && !this.#lost) this.#forget(claim);
     }
   }
 
@@ -156,30 +167,68 @@ export class Session {
    * releases. The caller cancels the waits. `spared` is left alone until the session ends.
    */
   close(spared?: Hold): void {
+    this.#wasClosedInTime = !this.#deadline?.hasPassed;
     const holds = [...this.#claims].flatMap(({ hold }) => (hold && hold !== spared ? hold : []));
     for (const hold of holds) hold.onLost(CLIENT_CLOSED);
-    if (holds.some((hold) => hold.isKept)) this.#transport.keepOpen(this.#endAfterBlocks(holds));
-    else this.end(CLIENT_CLOSED);
+    const keptNames = () => holds.filter((hold) => hold.isKept).map((hold) => hold.name);
+    if (this.#deadline?.hasPassed || keptNames().length === 0) this.end(CLIENT_CLOSED);
+    else this.#transport.keepOpen(this.#endAfterBlocks(holds), keptNames);
   }
 
-  /** Loses all locks, and frees them in the cluster unless that would cancel a lock-delay. */
+  /** Loses all locks, and frees them in the cluster unless that would cancel a lock-delay, or blocks keep them. */
   end(reason: string): void {
     if (this.#life.aborted) return;
     this.#life.abort(new Error(`the session has ended: ${reason}`));
-    if (reason === GONE) this.#calls.abortAfter(CLEANUP_WAIT_MS, () => new Error(reason));
-    else this.#calls.abort(this.#life.reason);
-    this.#wake?.();
+    const ending = { isGone: reason === GONE, wasRenewed: false };
+    if (!ending.isGone && this.#deadline?.hasPassed) this.#keepForBlocks();
+    if (!this.#lost) this.#stopCalls(ending);
     this.#onEnd();
     this.#deadline?.stop();
     clearTimeout(this.#idleTimer);
-    for (const { hold, maxHold } of this.#claims) {
-      maxHold?.stop();
-      hold?.onLost(reason);
+    for (const { hold } of this.#claims) hold?.onLost(reason);
+    if (!this.#lost) this.#endInCluster(ending);
+  }
+
+  #keepForBlocks(): void {
+    const kept = [...this.#claims].filter(({ hold, maxHold }) => hold?.outlastsLoss && !maxHold?.hasPassed);
+    if (kept.length === 0) return;
+    const sent = [...this.#claims].filter((claim) => claim.requestId !== 0);
+    const lost = new LostSession(sent, kept, this.#transport.log, {
+      free: (claim) => this.#free(claim),
+      end: (ending) => {
+        this.#stopCalls(ending);
+        this.#endInCluster(ending);
+        return this.#closed;
+      },
+    });
+    this.#lost = lost;
+    this.#transport.keepOpen(untilAborted(lost.ended), () => lost.keptNames);
+  }
+
+  /** Releases a hold, or cancels a wait. */
+  #free(claim: Claim): Promise<boolean> {
+    this.#forget(claim);
+    const { request, token } = claim;
+    if (token) return this.#deliver("release", claim, { name: request.name, token });
+    return this.#deliver("cancel", claim);
+  }
+
+  #stopCalls({ isGone }: Ending): void {
+    if (isGone) this.#calls.abortAfter(CLEANUP_WAIT_MS, () => new Error(GONE));
+    else this.#calls.abort(this.#life.reason);
+    this.#wake?.();
+    for (const { maxHold } of this.#claims) maxHold?.stop();
+  }
+
+  #endInCluster({ isGone, wasRenewed }: Ending): void {
+    if (!this.#handle) return;
+    if (!this.#owesDelay) {
+      const isExpired = !isGone && !this.#wasClosedInTime && this.#deadline?.hasPassed;
+      this.#closed = this.#transport.track(this.#sendEnd(Boolean(isExpired) && !this.#mayStartDelay));
+    } else if (wasRenewed && !isGone) {
+      // The renewals have postponed the expiry that starts the lock-delay.
+      this.#closed = this.#transport.track(this.#sendEnding("expire-session"));
     }
-    if (!this.#handle || this.#owesDelay) return;
-    const isClientClosed = reason === CLIENT_CLOSED || this.#transport.isClosed;
-    const isExpired = reason !== GONE && !isClientClosed && this.#deadline?.hasPassed;
-    this.#closed = this.#transport.track(this.#sendEnd(Boolean(isExpired) && !this.#mayStartDelay));
   }
 
   /** Whether closing the session would cancel a lock-delay. */
@@ -195,12 +244,13 @@ export class Session {
 
   /** Sessions do not expire while the cluster is down, so this one would keep its locks after an outage. */
   async #sendEnd(recordsExpiry: boolean): Promise<void> {
-    const send = (method: "expire-session" | "close-session", isOptional = false) => {
-      const options = { timeoutMs: CLOSE_RETRY_MS_MAX, isOptional };
-      return this.#transport.call(method, { session: this.#handle }, options).catch(() => {});
-    };
-    if (recordsExpiry) await send("expire-session", true);
-    await send("close-session");
+    if (recordsExpiry) await this.#sendEnding("expire-session");
+    await this.#sendEnding("close-session");
+  }
+
+  async #sendEnding(method: "expire-session" | "close-session"): Promise<void> {
+    const options = { timeoutMs: CLOSE_RETRY_MS_MAX, isOptional: method === "expire-session" };
+    await this.#transport.call(method, { session: this.#handle }, options).catch(() => {});
   }
 
   /** Resolves when the last block has started its release, or the session is lost. */
@@ -274,11 +324,12 @@ export class Session {
         this.#wake = resolve;
       });
       const dueAtMs = lastSentAt.monotonicMs + this.#transport.settings.ttlMs / 3;
-      if (!deadline.isInDoubt) await waitAtMost(dueAtMs - performance.now(), woken);
-      this.#life.throwIfAborted();
+      if (this.#lost || !deadline.isInDoubt) await waitAtMost(dueAtMs - performance.now(), woken);
+      (this.#lost?.ended ?? this.#life).throwIfAborted();
       const { body, sentAt } = await this.#call("keep-alive", {});
       lastSentAt = sentAt;
       deadline.extend(validUntil(sentAt, body));
+      this.#lost?.onRenewed();
       this.#changeCounter = body.change_counter;
       for (const claim of this.#claims) {
         if (claim.maxHold?.isInDoubt) void this.#confirmMaxHold(claim, claim.maxHold);
@@ -321,6 +372,7 @@ export class Session {
         if (!row) {
           claim.hold?.onLost(claim.maxHold?.isInDoubt ? claim.maxHold.reason : "it was revoked");
           this.#forget(claim);
+          void this.#lost?.drop(claim);
         }
       }
     } finally {
@@ -333,13 +385,13 @@ export class Session {
     const deadlines = [sessionDeadline];
     if (grant.valid_ms !== undefined) {
       const reason = "it reached maxHoldMs";
-      claim.maxHold = new Deadline(validUntil(sentAt, grant), reason, () => claim.hold?.onLost(reason));
+      claim.maxHold = new Deadline(validUntil(sentAt, grant), reason, () => {
+        claim.hold?.onLost(reason);
+        void this.#lost?.drop(claim);
+      });
       deadlines.push(claim.maxHold);
     }
-    const sendRelease = () => {
-      this.#forget(claim);
-      return this.#deliver("release", claim, { name, token: grant.token });
-    };
+    claim.token = grant.token;
     let version = 0;
     return new Hold(this.#transport, name, grant, {
       session: this.#publicId,
@@ -347,13 +399,14 @@ export class Session {
       confirm: () => this.#wake?.(),
       setValue: (value, scope) => this.#setValue(claim, { version: ++version, value }, scope),
       release: async () => {
+        if (this.#lost) return this.#lost.drop(claim).then(() => false);
         // The claim stays until the cluster ends it, so that `end` does not close the session either.
         if (this.#mustExpire(claim)) return false;
         // The deadline's timer is about to end the session. A release would overtake it, and hide the loss.
         if (sessionDeadline.hasPassed) return false;
-        if (!owesSetDelay(claim)) return sendRelease();
+        if (!owesSetDelay(claim)) return this.#free(claim);
         void pause(claim.request.options.lockDelayMs ?? 0, this.#life).then(() => {
-          if (!this.#life.aborted) void sendRelease();
+          if (!this.#life.aborted) void this.#free(claim);
         });
         return true;
       },
@@ -393,7 +446,7 @@ export class Session {
       async (error) => {
         this.#endIfGone(error);
         // The session's close has replaced this call, and the process may exit as soon as the caller returns.
-        if (this.#transport.isClosed) await this.#closed;
+        if (this.#transport.isClosed || this.#lost) await this.#closed;
         return mayHaveExecuted || !hasCode(error, SESSION_ENDED);
       },
     );
@@ -426,6 +479,8 @@ export class Session {
   }
 
   #endIfGone(error: unknown): void {
-    if (hasCode(error, SESSION_ENDED)) this.end(GONE);
+    if (!hasCode(error, SESSION_ENDED)) return;
+    this.end(GONE);
+    this.#lost?.onGone();
   }
 }

@@ -17,8 +17,6 @@ import { LeaderCheck } from "./transport/leadercheck.js";
 import type { Peer } from "./transport/peer.js";
 import { events, parseReply, Rejection } from "./transport/response.js";
 
-const CLOSE_WARNING_MS = 10_000;
-
 export interface CallOptions {
   scope?: Scope;
   /** Fails the call with `UnavailableError`. By default it retries forever. */
@@ -83,7 +81,8 @@ export class Transport {
   readonly #batchPause = new BatchPause();
   readonly #closed = new Scope();
   readonly #unfinished = new Set<Promise<unknown>>();
-  readonly #runningBlocks: Promise<void>[] = [];
+  /** For each session with running blocks, their end and a function that lists their locks. */
+  readonly #runningBlocks = new Map<Promise<void>, () => string[]>();
   #isClosed = false;
   #lastFailure: string | undefined;
   /** Once true, rejected credentials count as an outage, because they are probably being rotated. */
@@ -168,17 +167,22 @@ export class Transport {
     return work;
   }
 
-  /** Makes the coming `close` wait without a limit, because a session must be renewed until its blocks have ended. */
-  keepOpen(blocksEnded: Promise<void>): void {
-    this.#runningBlocks.push(blocksEnded);
+  /** Makes `close` wait without a limit, because a session must be renewed until its blocks have ended. */
+  keepOpen(blocksEnded: Promise<void>, listNames: () => string[]): void {
+    this.#runningBlocks.set(blocksEnded, listNames);
+    void blocksEnded.then(() => this.#runningBlocks.delete(blocksEnded));
+  }
+
+  /** The locks that running blocks keep after a close or a loss. */
+  get keptNames(): string[] {
+    return [...this.#runningBlocks.values()].flatMap((listNames) => listNames());
   }
 
   async close(reason: Error): Promise<void> {
     this.#isClosed = true;
-    const warning = setTimeout(() => this.log.onClosePending(), CLOSE_WARNING_MS).unref();
-    for (const blocksEnded of this.#runningBlocks) await blocksEnded;
+    // The loop also reaches a session that is lost meanwhile.
+    for (const blocksEnded of this.#runningBlocks.keys()) await blocksEnded;
     await keepProcessAlive(waitAtMost(CLEANUP_WAIT_MS, this.#finish()));
-    clearTimeout(warning);
     this.#closed.abort(reason);
     this.#candidates.close(reason);
   }

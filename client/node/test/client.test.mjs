@@ -364,6 +364,27 @@ test("lead campaigns again after a loss or request, and resigns once its work ha
   await client.lead(name, assert.fail, { signal: AbortSignal.timeout(50) });
 });
 
+test("lead logs that the election has ended only if its work fails by itself", async (t) => {
+  const { client, name, warnings } = setUp(t);
+  const ended = () => warnings.filter((line) => line.includes("election ended"));
+  const failAfter = (step) => () => {
+    step();
+    throw new Error("no\ndatabase");
+  };
+  await client.lead(name, () => {});
+  const shutdown = new AbortController();
+  const stopping = failAfter(() => shutdown.abort());
+  await assert.rejects(client.lead(name, stopping, { signal: shutdown.signal }), /database/);
+  assert.deepEqual(ended(), []);
+
+  const failing = failAfter(() => {});
+  await assert.rejects(client.lead(name, failing), /database/);
+  const closing = failAfter(() => void client.close());
+  await assert.rejects(client.lead(name, closing), ClosedError);
+  assert.equal(ended().length, 1);
+  assert.match(ended()[0], new RegExp(`${name} .*no.*database`));
+});
+
 test("lead logs an error that follows a request or an unnoticed loss, and campaigns again", async (t) => {
   for (const force of [false, true]) {
     // With the longer TTL, only the release reveals the loss.

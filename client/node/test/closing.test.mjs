@@ -73,14 +73,13 @@ for (const [kind, { error, run }] of Object.entries(blocks)) {
     await rejected;
     assert.equal(await holderCount(`${name}/partitions`), 0);
     assert.equal(await holderCount(`${name}/members`), 0);
-    assert.deepEqual(
-      warnings.filter((line) => !line.includes("still running")),
-      [],
-    );
+    const [pending, ...others] = warnings.filter((line) => !line.includes("still running"));
+    assert.match(pending, new RegExp(`close is still pending.* ${name}/partitions`));
+    assert.deepEqual(others, []);
   });
 
   test(`${kind}: close waits for prompt work and its release`, async (t) => {
-    const { client, name, locks, work, finish } = setUp(t);
+    const { client, name, locks, work, finish, warnings } = setUp(t);
     const rejected = assert.rejects(run(client, name, work), error);
     await until(() => locks.length === 1);
     let hasEnded = false;
@@ -93,6 +92,7 @@ for (const [kind, { error, run }] of Object.entries(blocks)) {
     assert.ok(hasEnded);
     assert.equal(await holderCount(`${name}/partitions`), 0);
     await rejected;
+    assert.deepEqual(warnings, []);
   });
 
   test(`${kind}: work does not start after a close that follows its grant`, async (t) => {
@@ -177,9 +177,11 @@ test("a pending close warns once, and leaves no timer or session after the work"
   t.after(() => hook.disable());
   const rejected = assert.rejects(client.withLock(name, work), LockLostError);
   await until(() => locks.length === 1);
-  await Promise.all([client.close(), client.close(), sleep(9_000)]);
+  const closing = Promise.all([client.close(), client.close()]);
+  await sleep(1_000);
   assert.deepEqual(warnings, []);
-  await until(() => warnings.length > 0);
+  await closing;
+  assert.equal(warnings.length, 1);
   finish();
   await rejected;
   await until(() => balancer.paths.includes("/v1/close-session"));
@@ -187,6 +189,26 @@ test("a pending close warns once, and leaves no timer or session after the work"
   await until(() => timers.every((timer) => timer._destroyed));
   assert.equal(warnings.length, 1);
   assert.match(warnings[0], /close is still pending/);
+});
+
+test("a pending close names three of the locks whose work still runs", async (t) => {
+  const { client, name, locks, work, warnings } = setUp(t);
+  const prompt = (lock) => locks.push(lock) && sleep(60_000, null, { signal: lock.signal });
+  client.withLock(`${name}/prompt`, prompt).catch(() => {});
+  const slow = [..."abcde"].map((letter) => `${name}/${letter}`);
+  client.withLocks(slow, work).catch(() => {});
+  await until(() => locks.length === 2);
+  await client.close();
+  assert.ok(warnings[0].includes(` ${slow.slice(0, 3).join(", ")} (and 2 more)`), warnings[0]);
+});
+
+test("a close that waits only for the cluster reports no pending work", async (t) => {
+  const balancer = await startBalancer(t, server);
+  const { client, name, warnings } = setUp(t, { proxy: balancer.proxy });
+  await client.acquire(name);
+  balancer.blocked = "/v1/close-session";
+  await client.close();
+  assert.ok(!warnings.some((line) => line.includes("close is still pending")));
 });
 
 test("a block that ends after a close starts no lock-delay, unless its set was lost meanwhile", async (t) => {

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { TestServer } from "lockstep-client/testing";
 import { startBalancer } from "./balancer.mjs";
 import { until } from "./cluster.mjs";
@@ -80,15 +81,23 @@ test("the expiry is retried through an outage", async (t) => {
   await until(() => endings().includes(CLOSE));
 });
 
-test("a closed client reports no expiry, even under a running block", async (t) => {
+test("a session that is lost after a close is only closed, once its block has ended", async (t) => {
   const { client, name, passDeadline, endings } = await setUp(t);
   const running = client.withLock(`${name}/block`, async () => {
     void client.close();
     passDeadline();
-    await until(() => endings().includes(CLOSE));
+    await sleep(TTL_MS + 500);
+    assert.deepEqual(endings(), []);
   });
-  await assert.rejects(running, /closed/);
+  await assert.rejects(running, /the client was closed/);
   assert.deepEqual(endings(), [CLOSE]);
+});
+
+test("a close between the deadline and its timer still reports the expiry", async (t) => {
+  const { client, passDeadline, endings } = await setUp(t);
+  passDeadline();
+  await client.close();
+  assert.deepEqual(endings(), [EXPIRE, CLOSE]);
 });
 
 test("an unconfirmed release starts no lock-delay", async (t) => {

@@ -196,11 +196,12 @@ const commands = {
     else if (await lock.release()) emit("released", id);
     else emit("error", id, "the lock was lost");
   },
-  async run(id, name) {
-    await client.withLock(name, (lock) => {
+  async run(id, name, ...limitWords) {
+    const work = (lock) => {
       emit("acquired", id, lock.fence);
       return new Promise((finish) => claims.set(id, { lock, fences: () => [lock.fence], finish }));
-    });
+    };
+    await client.withLock(name, work, parseLimits(limitWords));
     emit("released", id);
   },
   "acquire-all"(id, waitWord, ...names) {
@@ -250,7 +251,7 @@ const commands = {
   exit: (id, index) => pools.get(id).runs.get(Number(index)).exit(),
   leave: (id) => pools.get(id).shutdown.abort(),
   unblock: (id) => pools.get(id).unblock(),
-  fail: (id, index) => pools.get(id).runs.get(Number(index)).fail(new Error("told to fail")),
+  fail: (id, index) => pools.get(id).runs.get(Number(index)).fail(new Error("the test made this work fail")),
   "partition-fence"(id, index) {
     const latest = pools.get(id).runs.get(Number(index));
     emit("partition-fence", id, index, latest ? fenceOrNone(() => latest.partition.fence) : "none");
