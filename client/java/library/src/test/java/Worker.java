@@ -171,7 +171,7 @@ public final class Worker {
                 emit("renewed " + id);
             });
             case "release" -> spawn(id, () -> grants.get(id).release().run());
-            case "run" -> spawn(id, () -> run(id, words[2]));
+            case "run" -> spawn(id, () -> run(id, words[2], List.of(words).subList(3, words.length)));
             case "acquire-all" ->
                 acquires.put(id, spawn(id, () -> acquireAll(id, words[2], List.of(words).subList(3, words.length))));
             case "get" -> spawn(id, () -> {
@@ -268,8 +268,8 @@ public final class Worker {
         hold.releaseRequested().thenRun(() -> emit("revoke-requested " + id));
     }
 
-    private void run(String id, String name) throws InterruptedException {
-        try (Hold hold = client.lock(name).acquire()) {
+    private void run(String id, String name, List<String> limits) throws InterruptedException {
+        try (Hold hold = acquire(name, "exclusive", "forever", limits)) {
             var finish = new Semaphore(0);
             holds.put(id, hold);
             grants.put(id, new Grant(hold::fence, finish::release));
@@ -356,7 +356,7 @@ public final class Worker {
 
     private void work(String id, String style, Partition partition) throws IOException, InterruptedException {
         if (style.equals("failing")) {
-            throw new IOException("the test asked for a failure");
+            throw new IOException("the test made this work fail");
         }
         Pool pool = pools.get(id);
         var run = new Run(partition, new LinkedBlockingQueue<>());
@@ -370,7 +370,7 @@ public final class Worker {
             if (run.commands().take().equals("exit")) {
                 System.exit(3);
             }
-            throw new IOException("the test asked for a failure");
+            throw new IOException("the test made this work fail");
         } catch (InterruptedException cancelled) {
             if (style.equals("stubborn")) {
                 pool.unblocked.join();

@@ -117,6 +117,7 @@ final class Acquisition {
         }
         while (true) {
             client.checkOpen();
+            client.freeLost(request.name(), limit.min(Deadline.after(Cleanups.TIMEOUT)));
             needsCancel = false;
             try {
                 T granted = attempt.run();

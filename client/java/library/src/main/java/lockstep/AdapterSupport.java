@@ -65,8 +65,11 @@ public final class AdapterSupport {
      * @param lease from {@link #tryStartJob}
      */
     public static void endJob(Lease lease) {
-        lease.state.client.jobs.end(lease.state);
-        lease.state.client.onWorkEnd(Deadline.now());
+        LockstepClient client = lease.state.client;
+        client.jobs.end(lease.state);
+        if (!client.jobs.isRunning()) {
+            client.onWorkEnd(Deadline.now());
+        }
     }
 
     /**

@@ -3,11 +3,10 @@ package lockstep;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.HashMap;
 import java.util.List;
-import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.concurrent.locks.Condition;
 import java.util.function.Predicate;
@@ -17,36 +16,39 @@ import java.util.function.Predicate;
  * connections. Its mutex is taken before any other.
  */
 final class Closing {
-    private static final Duration WARN_AFTER = Duration.ofSeconds(10);
     /** No event reports that a thread has ended or is exiting, or that a hold is garbage. */
-    private static final Duration POLL_INTERVAL = Duration.ofMillis(100);
+    static final Duration POLL_INTERVAL = Duration.ofMillis(100);
 
+    final Deadline begun = Deadline.now();
     /** Until when {@code close} waits for leaders and partitions, so that repeated calls do not extend the wait. */
     final Deadline workLimit = Deadline.after(Stopping.TIMEOUT);
     private final LockstepClient client;
     private final Runnable releaseThreads;
-    private final Future<?> warning;
-    /** The same for other work. The first call sets it, and starts the finisher. */
+    private final Future<?> leaderWarning;
+    private final AtomicBoolean hasWarned = new AtomicBoolean();
+    /** The limit for other work. The first call sets it, and starts the finisher. */
     private final AtomicReference<Deadline> otherWorkLimit = new AtomicReference<>();
     private final CompletableFuture<Void> finished = new CompletableFuture<>();
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
     private final Condition workEnded = mutex.newCondition();
-    /** The threads whose locks were kept at the latest sweep. */
-    private List<Thread> working = List.of();
+    /** The holds that were kept at the latest sweep. */
+    private List<HoldState> working = List.of();
 
     Closing(LockstepClient client, Runnable releaseThreads) {
         this.client = client;
         this.releaseThreads = releaseThreads;
-        warning = Background.at(Deadline.after(WARN_AFTER), Closing::warn);
+        leaderWarning = Background.at(begun.plus(Cleanups.TIMEOUT),
+            () -> warn(client.sessions().stream().flatMap(session -> session.termsAndPartitions().stream()).toList()));
     }
 
     /** Tells the work to stop, releases the other locks, and waits briefly for both. The client must refuse acquires. */
     void run() {
         Deadline limit = Deadline.after(Cleanups.TIMEOUT);
         Thread caller = Thread.currentThread();
-        Predicate<HoldState> waitsForJvmEnd = jvmEndCheck();
+        leaderWarning.cancel(false);
+        Predicate<HoldState> waitsForJvmEnd = new JvmEndCheck();
         boolean isPending = sweep(hold -> hold.acquirer == caller ? !hold.isBlock : waitsForJvmEnd.test(hold));
         if (otherWorkLimit.compareAndSet(null, limit)) {
             if (!isPending) {
@@ -59,11 +61,16 @@ final class Closing {
             Background.await(finished, limit);
         } else {
             client.transport.cleanups.await(limit);
+            // This logs the warning if it is due, and the finisher has not done so yet.
+            sweep(hold -> false);
         }
         Log.flush();
     }
 
-    /** Closes the session of the last block, and waits for that, because the process may exit next. */
+    /**
+     * Closes the session of the last block, and waits for that, because the process may exit next. It visits every hold,
+     * so the end of other blocks is left to the finisher's next poll.
+     */
     void onWorkEnd(Deadline limit) {
         mutex.run(() -> {
             sweep(hold -> false);
@@ -82,6 +89,9 @@ final class Closing {
                 working.addAll(session.drain(hasNoWork));
                 isPending |= !session.isOver();
             }
+            if (otherWorkLimit.get() != null && otherWorkLimit.get().hasPassed()) {
+                warn(working);
+            }
             return isPending || !working.isEmpty();
         });
     }
@@ -89,7 +99,7 @@ final class Closing {
     /** Returns whether no work remains, not even the caller's own. */
     private boolean awaitOtherThreads(Deadline limit) {
         return mutex.get(() -> {
-            while (working.stream().anyMatch(thread -> thread != Thread.currentThread()) && !limit.hasPassed()) {
+            while (working.stream().anyMatch(hold -> hold.acquirer != Thread.currentThread()) && !limit.hasPassed()) {
                 awaitWorkEnd(limit);
             }
             return working.isEmpty();
@@ -109,7 +119,7 @@ final class Closing {
 
     private void awaitAllWork() {
         // Reading a stack pauses the JVM, so it is repeated only during a shutdown.
-        while (sweep(Stopping.isJvmShuttingDown() ? jvmEndCheck() : hold -> false)) {
+        while (sweep(Stopping.isJvmShuttingDown() ? new JvmEndCheck() : hold -> false)) {
             workEnded.signalAll();
             awaitWorkEnd(Deadline.after(POLL_INTERVAL));
         }
@@ -122,21 +132,17 @@ final class Closing {
 
     private void finish() {
         client.transport.close();
-        warning.cancel(false);
         Log.flush();
         releaseThreads.run();
         finished.complete(null);
     }
 
-    /** Returns a check for one sweep, which reads each thread's stack only once. */
-    private static Predicate<HoldState> jvmEndCheck() {
-        Map<Thread, Boolean> answers = new HashMap<>();
-        return hold -> answers.computeIfAbsent(hold.acquirer, Stopping::waitsForJvmEnd);
-    }
-
-    private static void warn() {
-        Log.add(Level.WARNING, "the client's close is still pending after " + WARN_AFTER.toSeconds()
-            + " s, because work under its locks has not ended; they stay held until it ends and closes its holds");
+    private void warn(List<? extends HoldState> kept) {
+        if (!kept.isEmpty() && !hasWarned.getAndSet(true)) {
+            Log.add(Level.WARNING, "the client's close is still pending after " + Cleanups.TIMEOUT.toSeconds()
+                + " s, because work is running under " + HoldState.nameSome(kept)
+                + "; each lock stays held until its work ends, and expires if the process exits first");
+        }
     }
 
     private static void unlessShuttingDown(Runnable changeOfHooks) {

@@ -23,18 +23,23 @@ final class DefaultConsole {
     static boolean tryWrite(String loggerName, System.Logger.Level level, String message, Throwable cause) {
         Logger logger = Logger.getLogger(loggerName);
         Handler[] handlers = logger.getParent().getHandlers();
-        boolean isDefault = logger.getHandlers().length == 0 && logger.getFilter() == null && logger.getUseParentHandlers()
-            && handlers.length == 1 && handlers[0].getClass() == ConsoleHandler.class;
-        if (!isDefault) {
+        if (logger.getHandlers().length > 0 || logger.getFilter() != null) {
             return false;
         }
+        // That shutdown hook removes every handler, while the application's hooks may still be closing a client.
+        boolean wasRemoved = handlers.length == 0 && Stopping.isJvmShuttingDown();
+        boolean isDefault = logger.getUseParentHandlers() && handlers.length == 1 && handlers[0].getClass() == ConsoleHandler.class;
+        if (!wasRemoved && !isDefault) {
+            return false;
+        }
+        Handler handler = wasRemoved ? new ConsoleHandler() : handlers[0];
         // Both kinds of level use the same numbers.
         var record = new LogRecord(Level.parse(Integer.toString(level.getSeverity())), message);
         record.setLoggerName(loggerName);
         record.setSourceClassName(null);
         record.setThrown(cause);
-        if (handlers[0].isLoggable(record)) {
-            write(handlers[0], record);
+        if (handler.isLoggable(record)) {
+            write(handler, record);
         }
         return true;
     }

@@ -51,6 +51,8 @@ public final class Election implements AutoCloseable {
     private final AtomicBoolean isClosed = new AtomicBoolean();
     /** Null between terms. */
     private volatile Term term;
+    /** Only the election's thread uses it. */
+    private boolean hasWorkFailed;
 
     Election(LockstepClient client, LockRequest request, Work work) {
         this.client = client;
@@ -135,12 +137,21 @@ public final class Election implements AutoCloseable {
             }
         } catch (Exception | Error failure) {
             if (!(isClosed.get() && failure instanceof InterruptedException)) {
-                Log.add(Level.ERROR, "the election for " + request.name() + " failed", failure);
+                logEnd(failure);
                 Log.flush();
                 ended.completeExceptionally(failure);
             }
         } finally {
             finish();
+        }
+    }
+
+    private void logEnd(Throwable failure) {
+        if (hasWorkFailed) {
+            Log.add(Level.WARNING, "the election ended, because the work of the leader of " + request.name() + " failed with "
+                + failure + "; this client no longer campaigns", failure);
+        } else {
+            Log.add(Level.ERROR, "the election for " + request.name() + " failed", failure);
         }
     }
 
@@ -159,6 +170,7 @@ public final class Election implements AutoCloseable {
             () -> hold.state.isLost() || hold.state.wasFenceWithheld() || releaseRequested.isDone();
         try (hold) {
             hold.state.isBlock = true;
+            hold.state.isTerm = true;
             hold.interruptOnLoss();
             term = new Term(hold, new AtomicBoolean());
             releaseRequested.thenRun(term::onReleaseRequest);
@@ -167,6 +179,7 @@ public final class Election implements AutoCloseable {
             }
         } catch (Exception | Error failure) {
             if (!isClosed.get() && !wasCutShort.getAsBoolean()) {
+                hasWorkFailed = true;
                 throw failure;
             }
             if (!Stopping.isExpected(failure)) {

@@ -10,7 +10,9 @@ import java.util.concurrent.CompletionStage;
  *
  * <p>The lock is lost if it is not renewed in time, if an operator revokes it by force, if it reaches its
  * max-hold, or if its client is closed (except for a {@link Lease}). A loss is final. In the last case, the cluster
- * {@linkplain LockstepClient#close keeps the lock} until the work has ended.
+ * {@linkplain LockstepClient#close keeps the lock} until the work has ended. If an outage has caused the loss, the client
+ * tries to keep the lock in the same way, but for at most 60 s, and only until the hold's thread acquires it again.
+ * It does not do so for a lease, an election or a partition.
  *
  * <p>A hold that is garbage collected without {@link #close()} stays held and renewed, because its work may still be
  * running. The client logs a warning, and releases it once the client is closed. This does not apply to a lease, which

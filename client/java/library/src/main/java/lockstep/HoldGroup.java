@@ -21,13 +21,20 @@ final class HoldGroup {
     private final AtomicReference<HoldState> ended = new AtomicReference<>();
     private final AtomicBoolean isNotified = new AtomicBoolean();
     private final CompletableFuture<LockLostException> lost = new CompletableFuture<>();
+    private volatile boolean isFull;
     private volatile boolean isComplete;
     private volatile boolean hasLoss;
     private volatile boolean hasFailure;
 
-    void add(HoldState hold) {
+    void add(HoldState hold, boolean isLast) {
         holds.add(hold);
+        isFull = isLast;
         hold.join(this);
+    }
+
+    /** Whether work may start. This precedes the last check for a loss, so any later loss finds it set. */
+    boolean isFull() {
+        return isFull;
     }
 
     /** Called once the application gets the set. */

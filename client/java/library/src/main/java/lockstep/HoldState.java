@@ -2,6 +2,7 @@ package lockstep;
 
 import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
 import java.util.concurrent.Future;
@@ -16,6 +17,8 @@ import java.util.concurrent.atomic.AtomicReference;
  */
 abstract sealed class HoldState permits LeaseState, SessionHold {
     static final String CLIENT_CLOSED = "its client was closed";
+    static final String NOT_RENEWED = "it was not renewed in time";
+    private static final int NAMES_MAX = 3;
 
     final LockstepClient client;
     final long token;
@@ -23,6 +26,8 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     final Thread acquirer = Thread.currentThread();
     /** Whether the library runs the work under this hold, which therefore outlasts even its own thread's close. */
     volatile boolean isBlock;
+    /** Whether that work is an election's. */
+    volatile boolean isTerm;
     private final String name;
     private final long fence;
     private final int slot;
@@ -73,7 +78,17 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     /** Asks the cluster how long a hold that is in doubt still lasts. */
     abstract void confirm() throws InterruptedException;
 
-    /** Whether its thread still works under another hold of its session, so that its end cannot advance a close. */
+    /** Lists a few of the holds' locks, for a log line. */
+    static String nameSome(List<? extends HoldState> holds) {
+        List<String> names = holds.stream().map(HoldState::name).distinct().toList();
+        int shown = Math.min(names.size(), NAMES_MAX);
+        return String.join(", ", names.subList(0, shown)) + (shown < names.size() ? " and " + (names.size() - shown) + " more" : "");
+    }
+
+    /** Called when the application has closed the hold. It may wait for the cluster until {@code handOver}. */
+    void onClosed(Deadline handOver) {}
+
+    /** Whether work remains under another hold of its session, so that its end cannot finish a close. */
     boolean hasWorkBeside() {
         return false;
     }
@@ -162,6 +177,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
             return;
         }
         boolean wasHeld = releaseClosed(handOver);
+        onClosed(handOver);
         if (isDismissed && !hasWorkBeside()) {
             client.onWorkEnd(handOver);
         }
@@ -183,7 +199,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     final boolean isLive() {
         return mutex.get(() -> {
             if (deadline().hasPassed()) {
-                lose(deadline().equals(maxHold.deadline()) ? "it reached its max-hold" : "it was not renewed in time");
+                lose(deadline().equals(maxHold.deadline()) ? "it reached its max-hold" : NOT_RENEWED);
             }
             return lossCause == null && !isClosed;
         });
@@ -216,6 +232,15 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     /** Whether the hold has run out within its lock-delay. A release would then skip the delay, so it must wait. */
     final boolean isInLockDelay() {
         return mutex.get(() -> isLost() && deadline().hasPassed() && !deadline().plus(lockDelay).hasPassed());
+    }
+
+    /** Whether the hold ran out at most that long ago for lack of a renewal, and the application still has it open. */
+    final boolean hasLapsedWithin(Duration time) {
+        return mutex.get(() -> {
+            Deadline end = validity.deadline();
+            boolean isOpen = !isClosed && (group == null || group.isFull());
+            return isOpen && end.hasPassed() && !end.plus(time).hasPassed() && !maxHold.deadline().hasPassed();
+        });
     }
 
     /** Records that the hold has blocked its own client for long. Returns true only once. */

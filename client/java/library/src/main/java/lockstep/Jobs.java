@@ -30,14 +30,18 @@ final class Jobs {
         running.remove(lease);
     }
 
+    boolean isRunning() {
+        return !running.isEmpty();
+    }
+
     boolean isAcquiring() {
         return acquires.get() > 0;
     }
 
-    /** Ends the jobs that have no work, without a release. Returns the threads of the others. */
-    List<Thread> drain(Predicate<HoldState> hasNoWork) {
+    /** Ends the jobs that have no work, without a release. Returns the others. */
+    List<HoldState> drain(Predicate<HoldState> hasNoWork) {
         running.stream().filter(hasNoWork).forEach(this::end);
-        return running.stream().map(lease -> lease.acquirer).toList();
+        return List.copyOf(running);
     }
 
     private void add(HoldState lease) {

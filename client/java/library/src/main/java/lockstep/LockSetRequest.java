@@ -109,7 +109,7 @@ public final class LockSetRequest {
                     return Optional.empty();
                 }
                 taken.add(hold.orElseThrow(acquisition::busy));
-                group.add(hold.get().state);
+                group.add(hold.get().state, taken.size() == requests.size());
                 // Taking only the lost lock again would break the order.
                 if (group.hasLoss()) {
                     HoldSet.release(taken, wait.nextLimit());

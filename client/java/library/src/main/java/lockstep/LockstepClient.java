@@ -341,6 +341,17 @@ public final class LockstepClient implements AutoCloseable {
         return closing != null;
     }
 
+    boolean hasCloseBegunBefore(Deadline time) {
+        return closing != null && closing.begun.isBefore(time);
+    }
+
+    /** Frees the calling thread's lost holds of a lock, which shows that their work has ended. */
+    void freeLost(String name, Deadline handOver) {
+        String namespace = namespaceOf(name);
+        mutex.get(() -> List.copyOf(sessions.getOrDefault(namespace, List.of())))
+            .forEach(session -> session.freeLost(name, handOver));
+    }
+
     /** Called after the release of a hold that may have kept the close pending. */
     void onWorkEnd(Deadline limit) {
         if (isClosed) {

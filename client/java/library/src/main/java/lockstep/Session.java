@@ -20,7 +20,8 @@ import java.util.function.Predicate;
  * Keeps a client's locks in one namespace alive. Its thread opens it, and renews it until it ends.
  *
  * <p>It ends at its local deadline even if the cluster still knows it. The client then opens another one, as it does
- * when this one is full. Mutexes are taken in the order client, session, hold.
+ * when this one is full. If work still runs under its locks, a {@link LostSession} delays its end at the cluster.
+ * Mutexes are taken in the order client, session, hold.
  */
 final class Session implements Runnable {
     private static final Duration IDLE_TIMEOUT = Duration.ofMinutes(1);
@@ -49,6 +50,10 @@ final class Session implements Runnable {
     private final Set<Long> delayedIds = ConcurrentHashMap.newKeySet();
     private volatile String publicId;
     private volatile boolean wasEndedByCluster;
+    /** Whether a hold has missed a renewal, so that it can be lost before the session is. */
+    private volatile boolean hasLaggingHold;
+    /** Null unless the session was lost under running work. Written under the mutex. */
+    private volatile LostSession loss;
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
@@ -58,6 +63,9 @@ final class Session implements Runnable {
     /** Counts only the pending acquires that are not shared. */
     private final Map<String, Integer> unsharedCountsByName = new HashMap<>();
     private final Set<SessionHold> holds = new HashSet<>();
+    /** The acquires that were abandoned after the session was over. */
+    private final List<Long> deferredCancels = new ArrayList<>();
+    /** Null before the open, and once the cluster need not keep the session. */
     private String handle;
     private Validity validity;
     private Deadline idleDeadline = Deadline.after(IDLE_TIMEOUT);
@@ -194,16 +202,79 @@ final class Session implements Runnable {
     }
 
     private void cancel(long id) {
-        endClaim(id, call(Method.CANCEL, Deadline.never()).with("request_id", id), Deadline.now());
+        mutex.run(() -> {
+            if (isOver()) {
+                deferredCancels.add(id);
+            } else {
+                sendCancel(id);
+            }
+        });
+    }
+
+    void sendDeferredCancels() {
+        mutex.run(() -> {
+            deferredCancels.forEach(this::sendCancel);
+            deferredCancels.clear();
+        });
+    }
+
+    private void sendCancel(long id) {
+        endClaim(id, lastingCall(Method.CANCEL, Deadline.never()).with("request_id", id), Deadline.now());
+    }
+
+    List<SessionHold> holds() {
+        return mutex.get(() -> List.copyOf(holds));
     }
 
     boolean hasHold(Predicate<SessionHold> isMatch) {
         return mutex.get(() -> holds.stream().anyMatch(isMatch));
     }
 
+    /** Whether a hold keeps the client's close pending. */
+    boolean hasWork() {
+        return hasHold(hold -> (!isPrivate || hold.isBlock) && hold.pollWork());
+    }
+
+    /** Returns the holds under which an election or a partition worker runs its work. */
+    List<SessionHold> termsAndPartitions() {
+        return holds().stream().filter(hold -> (hold.isTerm || isPrivate && hold.isBlock) && hold.isLive()).toList();
+    }
+
+    /** Whether a hold's work may keep its lock after a loss. One hung task must not block an election or a pool. */
+    boolean mayKeep(SessionHold hold) {
+        return !isPrivate && !hold.isTerm;
+    }
+
     /** Stops renewing a hold. Returns whether the caller must still release it, with {@link #endClaim}. */
     boolean remove(SessionHold hold) {
+        return mutex.get(() -> !isOver() && holds.remove(hold));
+    }
+
+    /** Like {@link #remove}, for the {@link LostSession}, which alone releases holds once the session is over. */
+    boolean removeLost(SessionHold hold) {
         return mutex.get(() -> holds.remove(hold));
+    }
+
+    /** Frees the calling thread's lost holds of a lock, so that its next acquire does not wait for them. */
+    void freeLost(String name, Deadline handOver) {
+        if (isPrivate || !hasLaggingHold && !isOver()) {
+            return;
+        }
+        for (SessionHold hold : holds()) {
+            if (hold.acquirer == Thread.currentThread() && hold.name().equals(name) && hold.isLost()) {
+                hold.endWork();
+                if (!hold.isInLockDelay()) {
+                    hold.release(handOver);
+                }
+                onWorkEnd(hold, handOver);
+            }
+        }
+    }
+
+    void onWorkEnd(SessionHold hold, Deadline limit) {
+        if (loss != null) {
+            loss.onWorkEnd(hold, limit);
+        }
     }
 
     /** Delivers a release or cancel. Its claim counts against the cluster's limit until then. */
@@ -246,19 +317,19 @@ final class Session implements Runnable {
 
     /**
      * Dismisses the holds of a closed client, and ends every claim that has no work. Without any work, that ends the
-     * session. Returns the threads of the remaining work.
+     * session. Returns the holds of the remaining work.
      */
-    List<Thread> drain(Predicate<HoldState> hasNoWork) {
-        List<Thread> working = new ArrayList<>();
+    List<HoldState> drain(Predicate<HoldState> hasNoWork) {
+        List<HoldState> working = new ArrayList<>();
         List<SessionHold> unused = new ArrayList<>();
-        for (SessionHold hold : mutex.get(() -> List.copyOf(holds))) {
+        for (SessionHold hold : holds()) {
             // A membership outlasts its partitions, and ends its own session.
             if (isPrivate && !hold.isBlock) {
                 continue;
             }
             hold.dismiss();
             if (hold.pollWork(hasNoWork)) {
-                working.add(hold.acquirer);
+                working.add(hold);
             } else {
                 unused.add(hold);
             }
@@ -293,33 +364,54 @@ final class Session implements Runnable {
         }
     }
 
-    /** Marks the holds as lost, and only then lets the cluster release them. */
+    /** Marks the holds as lost, and only then lets the cluster release them, unless work keeps them past the deadline. */
     void end(String cause) {
         List<SessionHold> ended = new ArrayList<>();
         mutex.run(() -> {
             hasEnded = true;
             changed.signalAll();
-            // Closing counts as a release, so such a session is left to expire.
-            boolean isInLockDelay = holds.stream().anyMatch(hold -> hold.isInLockDelay() || hold.owesSetDelay());
+            // Closing counts as a release, so such a session must expire.
+            boolean owesDelay = holds.stream().anyMatch(this::owesDelay);
             holds.forEach(hold -> hold.lose(cause));
             ended.addAll(holds);
+            if (handle != null && wasLost() && holds.stream().anyMatch(SessionHold::pollWork)) {
+                if (loss == null) {
+                    loss = new LostSession(this);
+                }
+                return;
+            }
             holds.clear();
-            if (handle != null && !isInLockDelay) {
-                endAtCluster(handle);
+            if (handle != null) {
+                endAtCluster(handle, owesDelay);
             }
             handle = null;
         });
         ended.forEach(HoldState::reportEnd);
     }
 
+    /** If the session was kept, a lock-delay counts from the end of the work, and not from the deadline. */
+    private boolean owesDelay(SessionHold hold) {
+        return loss == null ? hold.isInLockDelay() || hold.owesSetDelay() : !hold.request.lockDelay().isZero();
+    }
+
+    private boolean wasLost() {
+        return validity.deadline().hasPassed() && !wasEndedByCluster;
+    }
+
     /** Closes the session. If it was lost at its deadline, the cluster is first asked to record it as expired. */
-    private void endAtCluster(String ended) {
+    private void endAtCluster(String ended, boolean owesDelay) {
         Cleanups cleanups = client.transport.cleanups;
         Deadline limit = Deadline.after(CLOSE_TIMEOUT);
         Function<Method, Call> call = method -> new Call(client.transport, method, limit, () -> false).with("session", ended);
-        boolean wasLost = validity.deadline().hasPassed() && !wasEndedByCluster && !client.hasCloseBegun();
+        if (owesDelay) {
+            // The renewal has restarted the TTL, for which the next holder would otherwise wait too.
+            if (loss != null && loss.isRenewed()) {
+                cleanups.deliver(call.apply(Method.EXPIRE_SESSION).optional());
+            }
+            return;
+        }
         // An expiry would start the lock-delays that a close skips.
-        if (wasLost && delayedIds.isEmpty()) {
+        if (wasLost() && !client.hasCloseBegunBefore(validity.deadline()) && delayedIds.isEmpty()) {
             cleanups.track(cleanups.deliver(call.apply(Method.EXPIRE_SESSION).optional()).exceptionally(failure -> null)
                 .thenCompose(ignored -> cleanups.deliver(call.apply(Method.CLOSE_SESSION))));
         } else {
@@ -330,6 +422,11 @@ final class Session implements Runnable {
     /** Returns a call that ends with the session. If that has ended, the call sends nothing. */
     Call call(Method method, Deadline limit) {
         return withHandle(new Call(client.transport, method, limit, this::isOver));
+    }
+
+    /** Like {@link #call}, but it continues for as long as a {@link LostSession} keeps the session. */
+    Call lastingCall(Method method, Deadline limit) {
+        return withHandle(new Call(client.transport, method, limit, () -> mutex.get(() -> handle == null)));
     }
 
     /** Like {@link #call}, but it also ends with the client's close. */
@@ -351,7 +448,7 @@ final class Session implements Runnable {
 
     @Override
     public void run() {
-        String cause = "it was not renewed in time";
+        String cause = HoldState.NOT_RENEWED;
         try {
             open();
             while (true) {
@@ -366,7 +463,18 @@ final class Session implements Runnable {
             cause = "its renewal failed with " + failure;
             throw failure;
         } finally {
+            finish(cause);
+        }
+    }
+
+    /** The client lists the session while it is kept, so that a close waits for its work. */
+    private void finish(String cause) {
+        try {
             end(cause);
+            if (loss != null) {
+                loss.keep();
+            }
+        } finally {
             client.onSessionEnd(namespace, this);
         }
     }
@@ -425,6 +533,7 @@ final class Session implements Runnable {
             changed.signalAll();
             return List.copyOf(holds);
         });
+        hasLaggingHold = current.stream().anyMatch(hold -> hold.checkedChanges != counter || hold.isLost());
         // A hold that may have been revoked is not extended until the cluster has confirmed it.
         if (current.stream().anyMatch(hold -> hold.checkedChanges != counter)) {
             check(current, counter);
@@ -433,7 +542,7 @@ final class Session implements Runnable {
             if (hold.checkedChanges == counter) {
                 hold.extend(renewal);
             }
-            if (!isPrivate && hold.isLost() && !hold.isInLockDelay()) {
+            if (!isPrivate && hold.isLost() && !hold.isInLockDelay() && !hold.pollWork()) {
                 hold.release(Deadline.now());
             }
         }
@@ -461,6 +570,7 @@ final class Session implements Runnable {
             hold.checkedChanges = counter;
             if (!isRequestedById.containsKey(hold.id)) {
                 hold.lose(SessionHold.ENDED);
+                hold.endWork();
                 if (!isPrivate) {
                     hold.release(Deadline.now());
                 }

@@ -1,6 +1,7 @@
 package lockstep;
 
 import java.lang.ref.WeakReference;
+import java.time.Duration;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Predicate;
@@ -8,6 +9,8 @@ import java.util.function.Predicate;
 /** A hold that lasts while its session is renewed. */
 final class SessionHold extends HoldState {
     static final String ENDED = "an operator revoked it, or it reached its max-hold";
+    /** How long work keeps a lost lock, because some programs never close a lost hold. Tests shorten it. */
+    static volatile Duration keepMax = Duration.ofSeconds(60);
 
     final long id;
     final LockRequest request;
@@ -17,7 +20,6 @@ final class SessionHold extends HoldState {
     private final AtomicLong valueVersion = new AtomicLong();
     private WeakReference<Hold> handle;
     private boolean wasDiscarded;
-    /** Written under the mutex of {@link Closing}. */
     private volatile boolean hasWork = true;
 
     SessionHold(Session.Claim claim, LockRequest request, Reply grant, Validity validity) {
@@ -45,16 +47,32 @@ final class SessionHold extends HoldState {
         return isUsable();
     }
 
-    /** Whether a closed client must keep this hold. Once the answer is no, it stays so. */
+    /** Whether the lock must be kept after the client's close or after a loss. Once the answer is no, it stays so. */
+    boolean pollWork() {
+        return pollWork(hold -> false);
+    }
+
+    /** Like {@link #pollWork()}, with a further reason for a no. */
     boolean pollWork(Predicate<HoldState> hasNoWork) {
-        hasWork = hasWork && isLive() && acquirer.isAlive() && !handle.refersTo(null) && !hasNoWork.test(this);
+        boolean mayHaveWork = hasWork && (isLive() || session.mayKeep(this) && hasLapsedWithin(keepMax));
+        if (!mayHaveWork || !acquirer.isAlive() || handle.refersTo(null) || hasNoWork.test(this)) {
+            endWork();
+        }
         return hasWork;
+    }
+
+    void endWork() {
+        hasWork = false;
+    }
+
+    @Override
+    void onClosed(Deadline handOver) {
+        session.onWorkEnd(this, handOver);
     }
 
     @Override
     boolean hasWorkBeside() {
-        return session.hasHold(other -> other.acquirer == acquirer && other.isDismissed() && other.hasWork
-            && other.isLive() && !other.handle.refersTo(null));
+        return session.hasWork();
     }
 
     @Override
@@ -101,11 +119,18 @@ final class SessionHold extends HoldState {
 
     @Override
     boolean release(Deadline handOver) {
-        if (!session.remove(this)) {
-            return !session.wasEndedByCluster();
+        return session.remove(this) ? sendRelease(handOver) : !session.wasEndedByCluster();
+    }
+
+    void releaseFromLostSession() {
+        if (session.removeLost(this)) {
+            sendRelease(Deadline.now());
         }
-        Call call = call(Method.RELEASE, Deadline.never()).with("name", name()).with("token", token)
-            .batchedBy(session.releases);
+    }
+
+    private boolean sendRelease(Deadline handOver) {
+        Call call = session.lastingCall(Method.RELEASE, Deadline.never()).with("request_id", id).with("name", name())
+            .with("token", token).batchedBy(session.releases);
         try {
             Reply reply = session.endClaim(id, call, handOver).getNow(null);
             return reply == null || reply.flag("released") || call.mayHaveExecuted();

@@ -35,8 +35,7 @@ final class Stopping {
     }
 
     /** Whether a thread will do no more work: it is exiting, or is in {@code Thread.currentThread().join()}. */
-    static boolean waitsForJvmEnd(Thread thread) {
-        StackTraceElement[] stack = thread.getStackTrace();
+    static boolean waitsForJvmEnd(Thread thread, StackTraceElement[] stack) {
         return isIn(stack, Runtime.class, "exit") || isIn(stack, Thread.class, "join") && waitsForItself(thread);
     }
 

@@ -3,12 +3,16 @@ package lockstep;
 import static java.time.Duration.ofMillis;
 import static java.time.Duration.ofMinutes;
 import static java.time.Duration.ofSeconds;
+import static org.junit.jupiter.api.Assertions.assertAll;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTimeout;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.lang.ProcessBuilder.Redirect;
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
@@ -25,10 +29,12 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.io.TempDir;
 
 /** Which holds a close keeps, and for how long. The conformance suite covers the rule that all libraries share. */
 @Timeout(60)
 class ClosingTest {
+    private static final String PENDING = "close is still pending";
     private static TestServer server;
 
     private final String name = "/ls/test/" + UUID.randomUUID();
@@ -204,6 +210,46 @@ class ClosingTest {
     void workingThreadKeepsItsLockButNotTheJvm() throws Exception {
         assertTimeout(ofSeconds(15), () -> end("hook-work"));
         assertTrue(isLocked(name));
+    }
+
+    @Test
+    void warningOfAShutdownHookReachesStderr(@TempDir Path directory) throws Exception {
+        Path errors = directory.resolve("stderr");
+        Scenario.run(System.getProperty("java.home"), Map.of("LOCKSTEP_PROXY", server.proxy()), Redirect.to(errors.toFile()),
+            "ending", "hook-work", name);
+        var pending = Files.readAllLines(errors).stream().filter(line -> line.contains(PENDING)).toList();
+        assertEquals(1, pending.size());
+        assertTrue(pending.get(0).contains(name), pending.get(0));
+    }
+
+    @Test
+    void slowLeaderIsLoggedOnceWhileTheCloseWaitsForIt() throws Exception {
+        try (var warnings = new LoggedWarnings()) {
+            var started = new CompletableFuture<Void>();
+            var countInWork = new CompletableFuture<Integer>();
+            Hold hold = onAnotherThread(client.lock(name + "/other")::acquire);
+            client.lock(name + "/leader").lead(term -> {
+                started.complete(null);
+                Background.await(new CompletableFuture<>(), Deadline.after(ofSeconds(3)));
+                countInWork.complete(warnings.containing(PENDING).size());
+            });
+            Background.await(started, Deadline.after(ofSeconds(20)));
+            client.close();
+            assertEquals(1, countInWork.getNow(null));
+            assertEquals(1, warnings.containing(PENDING).size());
+            assertTrue(warnings.containing(PENDING).get(0).getMessage().contains(name + "/leader"));
+            assertThrows(LockLostException.class, hold::close);
+        }
+    }
+
+    @Test
+    @Timeout(180)
+    void costOfEndingAHoldDoesNotGrowWithTheNumberOfThreads() throws Exception {
+        String[] counts = Scenario.run(System.getProperty("java.home"), Map.of("LOCKSTEP_PROXY", server.proxy()), "crowd")
+            .split(" ");
+        assertAll(
+            () -> assertTrue(Long.parseLong(counts[0]) <= Crowd.THREADS, counts[0] + " stacks were read singly"),
+            () -> assertTrue(Long.parseLong(counts[1]) < 100_000, counts[1] + " bytes were allocated per hold"));
     }
 
     @Test

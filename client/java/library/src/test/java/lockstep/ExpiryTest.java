@@ -6,6 +6,8 @@ import static java.time.Duration.ofSeconds;
 import static java.util.concurrent.TimeUnit.SECONDS;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
@@ -18,6 +20,7 @@ import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -38,7 +41,9 @@ class ExpiryTest {
     private final Queue<Answer> expiryAnswers = new ConcurrentLinkedQueue<>();
     private final BlockingQueue<String> endings = new LinkedBlockingQueue<>();
     private final Queue<String> retries = new ConcurrentLinkedQueue<>();
+    private final AtomicInteger releases = new AtomicInteger();
     private volatile Answer releaseAnswer = new Answer(200, "{\"released\": true}");
+    private volatile Answer keepAliveAnswer = OUTAGE;
     private HttpServer proxy;
     private LockstepClient client;
 
@@ -66,7 +71,7 @@ class ExpiryTest {
     void expiryIsRetriedThroughAnOutage() throws Exception {
         expiryAnswers.addAll(List.of(OUTAGE, new Answer(502, "bad gateway"), ENDED));
         client.lock(NAME).withLockDelay(ofMinutes(1)).acquire().close();
-        client.lock(NAME).acquire();
+        loseAndClose();
         expect(EXPIRE, EXPIRE, EXPIRE, CLOSE);
     }
 
@@ -75,7 +80,7 @@ class ExpiryTest {
         for (Answer answer : List.of(new Answer(404, "{\"reason\": \"UNSUPPORTED\", \"detail\": \"\"}"),
                 new Answer(404, "not found"), new Answer(403, "forbidden"), new Answer(501, "not implemented"))) {
             expiryAnswers.add(answer);
-            client.lock(NAME).acquire();
+            loseAndClose();
             expect(EXPIRE, CLOSE);
         }
         assertFalse(retries.contains(EXPIRE));
@@ -97,6 +102,48 @@ class ExpiryTest {
         expect(CLOSE);
     }
 
+    @Test
+    void expiryIsSentIfTheCloseFollowsTheLoss() throws Exception {
+        Hold hold = client.lock(NAME).acquire();
+        hold.lost().toCompletableFuture().get();
+        assertNull(endings.poll(1, SECONDS));
+        client.close();
+        expect(EXPIRE, CLOSE);
+        assertThrows(LockLostException.class, hold::close);
+    }
+
+    @Test
+    void releaseThatWasPendingAtTheLossIsDeliveredBesideAKeptHold() throws Exception {
+        releaseAnswer = OUTAGE;
+        Hold hold = client.lock(NAME).acquire();
+        client.lock(NAME + "/released").withLockDelay(ofMinutes(1)).acquire().close();
+        hold.lost().toCompletableFuture().get();
+        releaseAnswer = new Answer(200, "{\"released\": true}");
+        assertNull(endings.poll(1, SECONDS));
+        assertThrows(LockLostException.class, hold::close);
+        // An unconfirmed release with a lock-delay would prevent the expiry.
+        expect(EXPIRE, CLOSE);
+    }
+
+    @Test
+    void holdThatIsLostBeforeItsSessionIsKeptToo() throws Exception {
+        // A changed counter withholds the hold's renewal until the session can be read.
+        keepAliveAnswer = new Answer(200, "{\"valid_ms\": 1000, \"waited_ms\": 0, \"change_counter\": 1}");
+        Hold hold = client.lock(NAME).acquire();
+        hold.lost().toCompletableFuture().get();
+        Thread.sleep(1_500);
+        assertEquals(0, releases.get());
+        client.lock(NAME).acquire();
+        assertEquals(1, releases.get());
+        assertThrows(LockLostException.class, hold::close);
+    }
+
+    private void loseAndClose() throws Exception {
+        Hold hold = client.lock(NAME).acquire();
+        hold.lost().toCompletableFuture().get();
+        assertThrows(LockLostException.class, hold::close);
+    }
+
     private void expect(String... methods) throws InterruptedException {
         for (String method : methods) {
             assertEquals(method, endings.poll(10, SECONDS));
@@ -115,7 +162,11 @@ class ExpiryTest {
                     new Answer(200, "{\"session\": \"s\", \"session_id\": \"0:1\", \"valid_ms\": 1000, \"waited_ms\": 0}");
                 case "acquire" -> new Answer(200, "{\"outcome\": \"OUTCOME_GRANTED\", "
                     + "\"grant\": {\"token\": 1, \"fence\": 1, \"slot\": 0, \"release_requested\": false}}");
-                case "release" -> releaseAnswer;
+                case "keep-alive" -> keepAliveAnswer;
+                case "release" -> {
+                    releases.incrementAndGet();
+                    yield releaseAnswer;
+                }
                 case EXPIRE -> expiryAnswers.isEmpty() ? ENDED : expiryAnswers.remove();
                 case CLOSE -> ENDED;
                 default -> OUTAGE;

@@ -38,12 +38,16 @@ final class Scenario {
 
     /** Runs a scenario, and returns its output. */
     static String run(String javaHome, Map<String, String> environment, String... arguments) throws Exception {
+        return run(javaHome, environment, Redirect.INHERIT, arguments);
+    }
+
+    static String run(String javaHome, Map<String, String> environment, Redirect errors, String... arguments) throws Exception {
         var builder = new ProcessBuilder(Path.of(javaHome, "bin", "java").toString(), "-XX:ActiveProcessorCount=2",
             "-cp", System.getProperty("java.class.path"), Scenario.class.getName());
         builder.command().addAll(List.of(arguments));
         builder.environment().keySet().removeIf(name -> name.startsWith("LOCKSTEP_"));
         builder.environment().putAll(environment);
-        Process process = builder.redirectError(Redirect.INHERIT).start();
+        Process process = builder.redirectError(errors).start();
         try {
             assertEquals(0, process.waitFor(), arguments[0]);
             return new String(process.getInputStream().readAllBytes(), UTF_8).strip();
@@ -58,6 +62,7 @@ final class Scenario {
             case "close" -> closeLeavesNothing();
             case "exit" -> exitFromWork();
             case "ending" -> endWithAHold(args[1], args[2]);
+            case "crowd" -> Crowd.closeInAHook();
             case "virtual" -> waitersDoNotPinCarriers();
             case "burst" -> printCpuMsOfBurst(Integer.parseInt(args[1]));
             case "logger" -> lossIsReportedDespiteTheLogger();
