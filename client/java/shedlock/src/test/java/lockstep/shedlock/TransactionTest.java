@@ -43,24 +43,51 @@ class TransactionTest {
         }
     }
 
+    /** Like the managers of message brokers, its transaction manager runs no synchronizations. */
+    public static class Unsynchronized extends Application {
+        public static void main(String[] args) throws Exception {
+            new SpringApplication(Unsynchronized.class, Class.forName("Scheduling"), Class.forName("Refill")).run();
+        }
+
+        @Bean
+        @Override
+        JdbcTransactionManager transactionManager(DataSource source) {
+            var manager = new JdbcTransactionManager(source);
+            manager.setTransactionSynchronization(JdbcTransactionManager.SYNCHRONIZATION_NEVER);
+            return manager;
+        }
+    }
+
+    private static final UnaryOperator<String> WITH_ORDER = source -> source.replace("= \"5m\"", "= \"5m\", order = 0");
+
     @TempDir
     Path directory;
 
     @Test
     void jobCommitsBeforeTheRelease() throws Exception {
-        assertThat(commitsUnderLock(UnaryOperator.identity())).isTrue();
+        assertThat(commitsUnderLock(Application.class, UnaryOperator.identity())).isTrue();
     }
 
     @Test
     void lockOutsideTheTransactionAlsoCoversTheCommit() throws Exception {
-        assertThat(commitsUnderLock(source -> source.replace("= \"5m\"", "= \"5m\", order = 0"))).isTrue();
+        assertThat(commitsUnderLock(Application.class, WITH_ORDER)).isTrue();
     }
 
-    private boolean commitsUnderLock(UnaryOperator<String> edit) throws Exception {
+    @Test
+    void unsynchronizedTransactionCommitsAfterTheRelease() throws Exception {
+        assertThat(commitsUnderLock(Unsynchronized.class, UnaryOperator.identity())).isFalse();
+    }
+
+    @Test
+    void orderCoversAnUnsynchronizedTransaction() throws Exception {
+        assertThat(commitsUnderLock(Unsynchronized.class, WITH_ORDER)).isTrue();
+    }
+
+    private boolean commitsUnderLock(Class<?> application, UnaryOperator<String> edit) throws Exception {
         try (var database = new Database(directory);
             var cluster = new Cluster(directory);
             var replicas = new Replicas(cluster, directory, edit)) {
-            replicas.launch(Application.class);
+            replicas.launch(application);
             return database.commitsUnder("/ls/shop-jobs/refill", cluster, replicas);
         }
     }

@@ -70,6 +70,27 @@ class ShutdownTest {
         }
     }
 
+    /** Queues tasks on the README's executor, which Spring creates before the client. They wait for the shutdown. */
+    public static class Queueing {
+        static final int TASKS = 8;
+
+        public static void main(String[] args) throws Exception {
+            var context = new SpringApplication(Class.forName("Tasks"), Class.forName("Locking")).run();
+            var registry = context.getBean(LockstepLockRegistry.class);
+            var executor = context.getBean(ThreadPoolTaskExecutor.class);
+            for (int index = 0; index < TASKS; index++) {
+                executor.submit(() -> {
+                    while (!executor.getThreadPoolExecutor().isShutdown()) {
+                        Thread.sleep(50);
+                    }
+                    registry.executeLocked("import", () -> System.out.println("finished " + registry.hold("import").fence()));
+                    return null;
+                });
+            }
+            System.out.println("ready");
+        }
+    }
+
     /** Has nothing else to shut down, so it exits as soon as it can. */
     public static class Leading {
         public static void main(String[] args) throws Exception {
@@ -88,6 +109,15 @@ class ShutdownTest {
     @Test
     void taskKeepsItsFenceIfItsExecutorDependsOnTheClient() throws Exception {
         assertThat(drain(DrainingFirst.class)).isEqualTo("finished true");
+    }
+
+    @Test
+    void queuedTasksStillGetTheirLocks() throws Exception {
+        try (var cluster = new Cluster(directory); var replicas = new Replicas(cluster, directory)) {
+            replicas.start(Queueing.class, 1);
+            replicas.await("ready", 1).replica().destroy();
+            replicas.await("finished ", Queueing.TASKS);
+        }
     }
 
     @Test

@@ -77,7 +77,7 @@ public final class Database implements AutoCloseable {
         run("rm", "-r", data.toString());
     }
 
-    private void execute(String sql) throws SQLException {
+    public void execute(String sql) throws SQLException {
         try (var statement = connection.createStatement()) {
             statement.execute(sql);
         }
@@ -90,11 +90,12 @@ public final class Database implements AutoCloseable {
         }
     }
 
-    private static void await(Callable<Boolean> condition, Replicas replicas) throws Exception {
+    /** Waits up to 3 minutes for a condition. A failure shows the output of the replicas. */
+    public static void await(Callable<Boolean> condition, Replicas replicas) throws Exception {
         long start = System.nanoTime();
         while (!condition.call()) {
             if (System.nanoTime() - start > TimeUnit.SECONDS.toNanos(180)) {
-                throw new AssertionError("no replica has committed:\n" + replicas);
+                throw new AssertionError("the replicas have not reached the expected state:\n" + replicas);
             }
             Thread.sleep(50);
         }
