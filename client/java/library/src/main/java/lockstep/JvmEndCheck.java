@@ -17,13 +17,12 @@ final class JvmEndCheck implements Predicate<HoldState> {
     @Override
     public boolean test(HoldState hold) {
         return answers.computeIfAbsent(
-            hold.acquirer, thread -> waitsOnMonitor(thread) && Stopping.waitsForJvmEnd(thread, stackOf(thread)));
+            hold.acquirer, thread -> !sleepsOrParks(thread) && Stopping.waitsForJvmEnd(thread, stackOf(thread)));
     }
 
-    /** Both {@code System.exit} and {@code Thread.join} do so, without a timeout. */
-    private static boolean waitsOnMonitor(Thread thread) {
-        Thread.State state = thread.getState();
-        return state == Thread.State.BLOCKED || state == Thread.State.WAITING && LockSupport.getBlocker(thread) == null;
+    /** Neither {@code System.exit} nor {@code Thread.join()} does that. A running thread may be starting the hooks. */
+    private static boolean sleepsOrParks(Thread thread) {
+        return thread.getState() == Thread.State.TIMED_WAITING || LockSupport.getBlocker(thread) != null;
     }
 
     private StackTraceElement[] stackOf(Thread thread) {
