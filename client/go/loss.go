@@ -53,8 +53,8 @@ func (s *session) keptNames() []string {
 func (s *session) keepForBlocks() {
 	warning := time.AfterFunc(keptWarningDelay, func() {
 		if names := s.keptNames(); len(names) > 0 {
-			s.client.logger.Warn("lockstep: a lost lock is still kept after 10 s; work must return when its context ends",
-				"names", firstNames(names))
+			s.client.logger.Warn("lockstep: a lost lock is still kept after 10 s, unless the cluster has expired it; "+
+				"work must return when its context ends", "names", firstNames(names))
 		}
 	})
 	defer warning.Stop()
@@ -63,7 +63,8 @@ func (s *session) keepForBlocks() {
 		if endsSession(err) {
 			return
 		}
-		if err == nil && !s.isRenewedAfterLoss.Swap(true) {
+		if err == nil {
+			s.isRenewedAfterLoss.Store(true)
 			for _, claim := range s.listClaims() {
 				if !claim.needsSession() {
 					go claim.free()

@@ -103,6 +103,22 @@ func TestBlockPastItsMaxHoldDoesNotKeepItsLostLock(t *testing.T) {
 	expect(t, o.contend(name, o.ttl/2), nil)
 }
 
+func TestMaxHoldEndsAKeptLockBesideAnotherBlock(t *testing.T) {
+	o := prepareOutage(t)
+	const name = "/ls/test/limited"
+	limited, other := newStubbornWork(t), newStubbornWork(t)
+	go o.client.Do(background, name, limited.underLock, lockstep.MaxHold(3*o.ttl))
+	go o.client.Do(background, name+"/other", other.underLock)
+	receive(t, limited.started)
+	receive(t, other.started)
+	resume := o.Freeze(t)
+	time.Sleep(2 * o.ttl)
+	resume()
+	// The cluster does not count the outage, so it would end the hold only after another three TTLs.
+	expect(t, o.contend(name, 2*o.ttl), nil)
+	expect(t, errorOf(o.rival.Acquire(background, name+"/other", lockstep.Try())), lockstep.ErrBusy)
+}
+
 func TestWorkDoesNotStartIfALossFollowsItsGrant(t *testing.T) {
 	t.Parallel()
 	server := locksteptest.New(t)

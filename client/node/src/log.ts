@@ -64,7 +64,7 @@ export class Log {
 
   onLostLockKept(names: string[]): void {
     this.warn(
-      `a lost lock is still kept, because the work under ${listSome(names)} has not ended; end the work when its signal aborts`,
+      `the work under ${listSome(names)} has not ended, so its lost lock is still kept unless the cluster has expired it; end the work when its signal aborts`,
     );
   }
 

@@ -23,7 +23,7 @@ pub(super) struct Lost(BTreeMap<SessionKey, LostSession>);
 struct LostSession {
     /// Never empty.
     holds: BTreeMap<CallId, Arc<HoldState>>,
-    /// [`Time::NEVER`] after the warning.
+    /// [`Time::NEVER`] after the warning, until another hold is lost.
     warns_at: Time,
 }
 
@@ -60,14 +60,16 @@ impl Lost {
             session.warns_at = Time::NEVER;
             log!(
                 WARN, locks = first_names(session.holds.values());
-                "lost lock is still kept after 10 s, because its work has not ended"
+                "lost lock is still kept after 10 s, unless the cluster has expired it; its work has not ended"
             );
         }
     }
 
     fn insert(&mut self, hold: LostHold, now: Time) {
-        let empty = || LostSession { holds: BTreeMap::new(), warns_at: now.plus_ms(WARNING_DELAY_MS) };
-        self.0.entry(hold.session).or_insert_with(empty).holds.insert(hold.call, hold.state);
+        let empty = || LostSession { holds: BTreeMap::new(), warns_at: Time::NEVER };
+        let session = self.0.entry(hold.session).or_insert_with(empty);
+        session.holds.insert(hold.call, hold.state);
+        session.warns_at = session.warns_at.min(now.plus_ms(WARNING_DELAY_MS));
     }
 
     /// Returns whether the hold was kept.

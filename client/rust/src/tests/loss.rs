@@ -143,3 +143,18 @@ async fn block_does_not_start_after_its_lost_lock_was_released() {
     interrupt(&cell, &client, &[&guard]).await;
     assert_eq!(guard.start_block().map_err(|error| error.kind()), Err(ErrorKind::Lost));
 }
+
+#[tokio::test(start_paused = true)]
+async fn second_loss_of_a_session_gets_its_own_warning() {
+    let log = Log::capture();
+    let cell = Cell::new();
+    let client = cell.client();
+    let mut runs = Vec::new();
+    for name in [NAME, OTHER] {
+        let (run, handle) = stuck(client.lock(name)).await;
+        runs.push(run);
+        interrupt(&cell, &client, &[&handle]).await;
+        sleep(2 * TTL).await;
+    }
+    assert_eq!(log.finish().matches(KEPT).count(), 2);
+}

@@ -107,9 +107,9 @@ final class LostSession {
             warningDue.hasPassed() ? session.holds().stream().filter(SessionHold::pollWork).toList() : List.of();
         if (!kept.isEmpty()) {
             warningDue = Deadline.never();
-            Log.add(Level.WARNING, "a lost lock is still kept after " + WARN_AFTER.toSeconds() + " s, because its hold is "
-                + "open: " + HoldState.nameSome(kept) + "; stop the work and close the hold, or the lock is freed "
-                + SessionHold.keepMax.toSeconds() + " s after the loss");
+            Log.add(Level.WARNING, "a lost lock is still kept after " + WARN_AFTER.toSeconds() + " s, unless the cluster has "
+                + "expired it, because its hold is open: " + HoldState.nameSome(kept) + "; stop the work and close the hold, "
+                + "or the lock is freed " + SessionHold.keepMax.toSeconds() + " s after the loss");
         }
     }
 
