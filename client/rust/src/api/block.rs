@@ -10,17 +10,8 @@ use lockstep_client_core::Outcome;
 use crate::api::guard::LockHandle;
 use crate::driver::handle::Command;
 use crate::driver::operation::ReplySender;
+use crate::driver::state::BlockKind;
 use crate::error::Error;
-
-/// Decides whether a block keeps its locks after their loss.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BlockKind {
-    /// Work that runs once. It keeps them.
-    Run,
-    /// The work of an election or a partition. It does not keep them, because one hung task must not leave a
-    /// service without a leader.
-    Term,
-}
 
 impl LockHandle {
     /// Makes the locks outlast a close until [`LockHandle::end_block`], which must follow even an error.

@@ -12,13 +12,13 @@ use lockstep_wire::{FencingToken, SessionName};
 use tokio::sync::oneshot;
 
 use crate::api::acquisition::Acquisition;
-use crate::api::block::BlockKind;
 use crate::api::first_of::first_of;
 use crate::api::hold::Hold;
 use crate::api::set::{HoldSet, HoldSets};
 use crate::api::set_validity::SetValidity;
 use crate::api::shutdown::{Shutdown, unless};
 use crate::driver::exit;
+use crate::driver::state::BlockKind;
 use crate::error::Error;
 use crate::runtime::host::Host;
 

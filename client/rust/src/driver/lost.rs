@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lockstep_client_core::{CallId, LossReason, SessionKey, Time};
+use lockstep_client_core::{CallId, SessionKey, Time};
 
-use crate::driver::Driver;
 use crate::driver::state::{HoldState, first_names};
 use crate::runtime::log::log;
 
@@ -65,7 +64,7 @@ impl Lost {
         }
     }
 
-    fn insert(&mut self, hold: LostHold, now: Time) {
+    pub(super) fn insert(&mut self, hold: LostHold, now: Time) {
         let empty = || LostSession { holds: BTreeMap::new(), warns_at: Time::NEVER };
         let session = self.0.entry(hold.session).or_insert_with(empty);
         session.holds.insert(hold.call, hold.state);
@@ -73,58 +72,9 @@ impl Lost {
     }
 
     /// Returns whether the hold was kept.
-    fn remove(&mut self, call: CallId) -> bool {
+    pub(super) fn remove(&mut self, call: CallId) -> bool {
         let was_kept = self.0.values_mut().any(|session| session.holds.remove(&call).is_some());
         self.0.retain(|_, session| !session.holds.is_empty());
-        was_kept
-    }
-}
-
-impl Driver {
-    /// Handles [`Command::Expire`](crate::driver::handle::Command::Expire).
-    pub(super) fn expire(&mut self, call: CallId, now: Time) {
-        let is_within_max_hold = self.core.max_hold_deadline(call).is_some_and(|deadline| deadline > now);
-        if !(is_within_max_hold && self.keep_lost(call)) {
-            self.core.abandon(call, now);
-            // Prefer the core's reason, if it has one.
-            self.poll_core();
-        }
-        self.report_loss(call, LossReason::Unconfirmed);
-    }
-
-    /// Handles a loss that the core has reported. Only an unconfirmed hold may still exist in the cell.
-    pub(super) fn on_hold_lost(&mut self, call: CallId, reason: LossReason) {
-        if reason == LossReason::Unconfirmed {
-            self.keep_lost(call);
-        } else if self.lost.remove(call) {
-            self.core.release(call, self.host.now());
-        }
-        self.report_loss(call, reason);
-    }
-
-    /// Keeps a hold that is about to be reported as lost, if it has a running block. Returns whether it has.
-    fn keep_lost(&mut self, call: CallId) -> bool {
-        let Some(hold) = self.holds.get(&call).filter(|hold| hold.state.runs.seal()) else { return false };
-        let hold = LostHold { session: hold.session, call, state: Arc::clone(&hold.state) };
-        self.lost.insert(hold, self.host.now());
-        true
-    }
-
-    fn report_loss(&mut self, call: CallId, reason: LossReason) {
-        if let Some(hold) = self.holds.remove(&call) {
-            // No block may start from now on.
-            hold.state.runs.seal();
-            hold.notify(reason);
-        }
-    }
-
-    /// Stops keeping a lost hold, and starts its lock-delay. Returns whether it was kept, in which case the
-    /// caller must release it.
-    pub(super) fn abandon_lost(&mut self, call: CallId, now: Time) -> bool {
-        let was_kept = self.lost.remove(call);
-        if was_kept {
-            self.core.abandon(call, now);
-        }
         was_kept
     }
 }

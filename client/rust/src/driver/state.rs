@@ -156,6 +156,16 @@ impl SetFlags {
     }
 }
 
+/// Decides whether a block keeps its locks after their loss.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BlockKind {
+    /// Work that runs once. It keeps them.
+    Run,
+    /// The work of an election or a partition. It does not keep them, because one hung task must not leave a
+    /// service without a leader.
+    Term,
+}
+
 /// A number of running blocks under a hold, and whether the driver has sealed it. They share one word, so that
 /// a block either starts before the seal and is counted by the driver, or is refused.
 #[derive(Debug, Default)]

@@ -4,8 +4,8 @@ use std::ops::Deref;
 
 use tokio::sync::oneshot;
 
-use crate::api::block::BlockKind;
 use crate::api::guard::LockHandle;
+use crate::driver::state::BlockKind;
 
 /// A partition that this worker owns. It dereferences to the [`LockHandle`] of its slot, which has its fence.
 #[derive(Clone, Debug)]
