@@ -62,15 +62,23 @@ fn parse_filter(directives: &str, level: LevelFilter) -> Option<Targets> {
     if directives.is_empty() {
         return Some(Targets::new().with_default(level));
     }
-    // `Targets` would take any other word for the only target to log.
-    let ends_in_level = |directive: &&str| {
-        let word = directive.split_once('=').map_or(*directive, |(_, word)| word);
-        !word.is_empty() && word.parse::<LevelFilter>().is_ok()
+    // `Targets` would take any other text for the only target to log.
+    let is_valid = |directive: &&str| match directive.split_once('=') {
+        Some((target, level)) => is_module_path(target) && is_level(level),
+        None => is_level(directive),
     };
-    if !directives.iter().all(ends_in_level) {
+    if !directives.iter().all(is_valid) {
         return None;
     }
     directives.join(",").parse().ok()
+}
+
+fn is_level(text: &str) -> bool {
+    !text.is_empty() && text.parse::<LevelFilter>().is_ok()
+}
+
+fn is_module_path(text: &str) -> bool {
+    text.split("::").all(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'))
 }
 
 enum Item {
@@ -189,6 +197,7 @@ mod tests {
             parse_filter(directives, LevelFilter::INFO).unwrap().would_enable(target, &Level::INFO)
         };
         assert!(logs_info("warn, audit=info,", "audit") && !logs_info("warn, audit=info,", "lockstep_node"));
+        assert!(logs_info("off,lockstep_node::tls=info", "lockstep_node::tls"));
         assert!(logs_info("", "lockstep_node") && logs_info("DEBUG", "audit") && !logs_info("off", "audit"));
     }
 

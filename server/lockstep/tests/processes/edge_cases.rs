@@ -73,13 +73,16 @@ fn node_keeps_serving_with_unwritable_stderr() {
 }
 
 #[test]
-fn unknown_log_level_gives_a_warning_and_the_default_level() {
-    let cluster = Cluster::format(1, SINGLE_CELL, "");
-    let cli = Cli::of(&cluster).with_env("LOCKSTEP_LOG", "warning");
-    let mut command = cli.command(PROGRAM);
-    command.args(["serve", "--config", "node-1.toml"]);
-    let log = std::fs::File::create(cli.path("log")).expect("create file");
-    let _node = Process::spawn_with_stderr(log.into(), command);
-    wait_until("the node logs its start", WAIT_TIMEOUT, || cli.read("log").find("serving"));
-    assert!(cli.read("log").contains("WARN ignoring LOCKSTEP_LOG"), "{}", cli.read("log"));
+fn invalid_log_filter_gives_a_warning_and_the_default_level() {
+    for filter in ["warning", "info audit=info", "info;audit=info", "info:audit=info", "lockstep-node=debug"]
+    {
+        let cluster = Cluster::format(1, SINGLE_CELL, "");
+        let cli = Cli::of(&cluster).with_env("LOCKSTEP_LOG", filter);
+        let mut command = cli.command(PROGRAM);
+        command.args(["serve", "--config", "node-1.toml"]);
+        let log = std::fs::File::create(cli.path("log")).expect("create file");
+        let _node = Process::spawn_with_stderr(log.into(), command);
+        wait_until("the node logs its start", WAIT_TIMEOUT, || cli.read("log").find("serving"));
+        assert!(cli.read("log").contains("WARN ignoring LOCKSTEP_LOG"), "{filter}: {}", cli.read("log"));
+    }
 }
