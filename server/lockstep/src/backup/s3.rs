@@ -105,6 +105,7 @@ impl Store for Bucket {
 
     async fn create_new(&self, url: &ObjectUrl, id: String) -> Result<bool, StoreError> {
         let payload = PutPayload::from(id.clone());
+        let mut has_failed = false;
         for _ in 0..CREATE_ATTEMPTS_MAX {
             let Err(error) = self.0.put_opts(&path(url), payload.clone(), PutMode::Create.into()).await
             else {
@@ -115,10 +116,13 @@ impl Store for Bucket {
             match self.contains(url, &id).await {
                 Ok(Some(is_ours)) => return Ok(is_ours),
                 Ok(None) if is_conflict => tokio::time::sleep(CREATE_PAUSE).await,
-                // Some stores reject the condition.
-                Ok(None) => return self.0.put(&path(url), payload).await.map(|_| true).map_err(failed(url)),
+                Ok(None) if rejects_condition(&error) => {
+                    return self.0.put(&path(url), payload).await.map(|_| true).map_err(failed(url));
+                }
+                // Each attempt has its own retries, and the caller's deadline must not hide the cause.
+                Ok(None) if !has_failed => has_failed = true,
                 Err(_) if is_conflict => return Ok(false),
-                Err(_) => return Err(failed(url)(error)),
+                Ok(None) | Err(_) => return Err(failed(url)(error)),
             }
         }
         Err(StoreError::other(format!("{url}: the store keeps reporting a conflict, but has no such object")))
@@ -216,12 +220,16 @@ fn builder_from_env() -> Result<AmazonS3Builder, String> {
     Ok(builder)
 }
 
+/// Iterates from an error to its root cause.
+fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(Some(error as &dyn Error), |error| (*error).source())
+}
+
 /// Describes a failed request for `url`.
 fn failed(url: &ObjectUrl) -> impl Fn(object_store::Error) -> StoreError {
     move |error| {
-        let chain = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
-        let lacks_credentials = chain.clone().any(<dyn Error>::is::<NoCredentials>);
-        let chain: Vec<String> = chain.map(ToString::to_string).collect();
+        let lacks_credentials = causes(&error).any(<dyn Error>::is::<NoCredentials>);
+        let chain: Vec<String> = causes(&error).map(ToString::to_string).collect();
         let secrets = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
         let secrets: Vec<String> = secrets.into_iter().filter_map(|name| std::env::var(name).ok()).collect();
         if lacks_credentials {
@@ -255,6 +263,13 @@ fn s3_reason(response: &str, secrets: &[String]) -> String {
 /// Returns the HTTP status in the root cause of an error.
 fn http_status(root: &str) -> Option<&str> {
     root.split_once("status code: ").and_then(|(_, rest)| rest.split(':').next())
+}
+
+/// Whether a conditional write failed as it does in a store that has no such writes.
+fn rejects_condition(error: &object_store::Error) -> bool {
+    let root = causes(error).last().expect("a chain has at least one error").to_string();
+    matches!(error, object_store::Error::NotImplemented { .. })
+        || http_status(&root).is_some_and(|status| status.starts_with("400") || status.starts_with("501"))
 }
 
 /// Describes a failure to get the credentials of a role.

@@ -1,5 +1,6 @@
 //! A store or a source of credentials that responds with errors.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Operator;
@@ -62,8 +63,46 @@ fn restore_tells_its_own_claim_from_a_rivals() {
         operator.spawn(&format!("restore --config {config} --grace 0s --epoch 3 s3://bank/prod/"));
     faults.await_stall();
     shell.run(1, &format!("{} -X PUT --data-binary ''", claims[2])).unwrap();
-    faults.is_stalled.store(false, std::sync::atomic::Ordering::SeqCst);
+    faults.is_stalled.store(false, Ordering::SeqCst);
     super::expect_exit(restoring, 70, "a restore has claimed epoch 3");
+}
+
+#[test]
+fn claim_drops_its_condition_only_if_the_store_has_none() {
+    let files = directory();
+    let address = free_port();
+    let (shell, _store) = s3::start(files.path(), address, &[]);
+    let (relay, faults) = relay::start(address);
+    let mut cluster = Cluster::start(1);
+    let operator = Operator::new(&cluster, &format!("http://{relay}"));
+    operator.expect("snapshot save s3://bank/prod/", 0, "saved");
+    let config = cluster.nodes[0].config.display().to_string();
+    let id = cluster.id.clone();
+    let restore = |epoch| format!("restore --config {config} --grace 0s --epoch {epoch} s3://bank/prod/");
+    let claim = |epoch| format!(r#"s3 "$BUCKET_URL/prod/{id}/epoch-{epoch}.claimed""#);
+
+    // The store recovers, and a rival's claim appears just before the write is repeated.
+    cluster.wipe();
+    *faults.conditional_status.lock().unwrap() = Some(503);
+    *faults.stall_at.lock().unwrap() = Some(".claimed");
+    let restoring = operator.spawn(&restore(1));
+    faults.await_stall();
+    *faults.conditional_status.lock().unwrap() = None;
+    *faults.stall_at.lock().unwrap() = Some("PUT ");
+    faults.is_stalled.store(false, Ordering::SeqCst);
+    faults.await_stall();
+    shell.run(1, &format!("{} -X PUT --data-binary rival", claim(1))).unwrap();
+    faults.is_stalled.store(false, Ordering::SeqCst);
+    super::expect_exit(restoring, 70, "a restore has claimed epoch 1");
+
+    for (epoch, status, is_claimed) in [(2, 400, true), (3, 501, true), (4, 503, false), (5, 403, false)] {
+        *faults.conditional_status.lock().unwrap() = Some(status);
+        let output = operator.expect(&restore(epoch), 0, "restored");
+        assert_eq!(output.contains("cannot record"), !is_claimed, "{output}");
+        assert!(is_claimed || output.contains(&format!("responded with {status}")), "{output}");
+        assert_eq!(shell.run(1, &format!("{} --fail", claim(epoch))).is_ok(), is_claimed, "{status}");
+        cluster.wipe();
+    }
 }
 
 #[test]

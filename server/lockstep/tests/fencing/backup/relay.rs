@@ -20,6 +20,8 @@ pub(super) struct Faults {
     pub(super) corrupts: AtomicBool,
     /// Rejects a PUT without a checksum, as AWS does in a bucket with Object Lock.
     pub(super) requires_checksums: AtomicBool,
+    /// The status with which to answer every conditional write.
+    pub(super) conditional_status: Mutex<Option<u16>>,
     pub(super) answers: Mutex<Vec<Answer>>,
     /// The status that replaces the next response.
     replacement: Mutex<Option<u16>>,
@@ -43,6 +45,10 @@ impl Faults {
     fn intercept(&self, bytes: &[u8]) -> Option<u16> {
         let text = String::from_utf8_lossy(bytes);
         let line = text.lines().next()?;
+        let conditional_status = *self.conditional_status.lock().unwrap();
+        if conditional_status.is_some() && text.contains("\r\nif-none-match: *") {
+            return conditional_status;
+        }
         let mut answers = self.answers.lock().unwrap();
         let answer = answers.iter_mut().find(|answer| answer.times > 0 && line.contains(answer.request))?;
         answer.times -= 1;
