@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{BufWriter, Write};
+use std::io::{BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -25,6 +25,7 @@ use crate::measure::{OPERATIONS, Safety, Timeline, histogram};
 /// Prefix of the comment line that holds the [`Outcome`].
 const OUTCOME: &str = "Lockstep outcome ";
 /// Sanity limits for parsing.
+const FILE_BYTES_MAX: u64 = 256 << 20;
 const INTERVALS_MAX: usize = 100_000;
 const INTERVAL_MS_MAX: u64 = 86_400_000;
 
@@ -77,7 +78,7 @@ pub(crate) fn write(path: &Path, report: &Report) -> anyhow::Result<()> {
 pub(crate) fn read(paths: &[PathBuf]) -> anyhow::Result<Report> {
     let mut seen = BTreeSet::new();
     let logs = paths.iter().map(|path| {
-        let text = fs::read(path).with_context(|| format!("failed to read log {}", path.display()))?;
+        let text = read_file(path).with_context(|| format!("failed to read log {}", path.display()))?;
         ensure!(seen.insert(text.clone()), "{} duplicates another log; pass each log once", path.display());
         parse(&text).with_context(|| format!("{} is not a lockstep-loadgen histogram log", path.display()))
     });
@@ -115,6 +116,14 @@ pub(crate) fn read(paths: &[PathBuf]) -> anyhow::Result<Report> {
     merged.timeline = sum;
     merged.check("samples", !merged.operations.is_empty(), format!("{} logs", logs.len()));
     Ok(merged)
+}
+
+/// Reads a file, which may be a device or a pipe without an end.
+fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    ensure!(bytes.len() as u64 <= FILE_BYTES_MAX, "the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
+    Ok(bytes)
 }
 
 /// Reads the parts of a report that a log stores.
@@ -202,6 +211,12 @@ mod tests {
         log.timeline.started_at += Duration::from_secs(60);
         write(&later, &log).expect("write file");
         assert!(read(&[one.clone(), later]).is_err() && read(&[one.clone(), one]).is_err());
+    }
+
+    #[test]
+    fn endless_file_is_refused() {
+        let error = read(&["/dev/zero".into()]).expect_err("it is no log");
+        assert_eq!(format!("{error:#}"), "failed to read log /dev/zero: the file is larger than 256 MiB");
     }
 
     #[test]
