@@ -126,6 +126,25 @@ def keep_writing(cluster, last_fence):
     return last_fence
 
 
+def relay_a_later_request(cluster: Cluster) -> None:
+    """Sends `expire-session`, which the earlier nodes may not know, through a current proxy."""
+
+    def call(method: str, **fields: object) -> dict[str, object]:
+        tls = "--cacert certs/ca.crt --cert certs/ops.crt --key certs/ops.key"
+        url = f"https://{cluster.addresses['proxy2']}/v1/{method}"
+        return dict(json.loads(operate(cluster, CURRENT, f"curl --silent {tls} --json '{json.dumps(fields)}' {url}")))
+
+    install(CURRENT)
+    cluster.respawn_proxy("proxy2")
+    wait_until(lambda: cluster.readiness("proxy2") == 200, "the current proxy is not ready")
+    session = call("open-session", namespace="team-0", client_id="later", ttl_ms=10_000)["session"]
+    reply = call("expire-session", session=session)
+    assert not reply or reply["reason"] == "UNSUPPORTED", reply
+    install(EARLIER)
+    cluster.respawn_proxy("proxy2")
+    wait_until(lambda: cluster.readiness("proxy2") == 200, "the earlier proxy is not ready")
+
+
 def roll(cluster):
     before = fences(cluster)
     last_fence = 0
@@ -156,6 +175,7 @@ with contextlib.ExitStack() as stack:
     cluster = stack.enter_context(contextlib.closing(Cluster(Path(BINARY).parent)))
     cluster.create()
     refuse_restart_beside_a_crashed_node(cluster)
+    relay_a_later_request(cluster)
     release = cluster.block(LEASED)
     # One holder and one waiter for each lock. `cat` ends when its input closes.
     clients = [lock(cluster, name, "cat") for name in HELD * 2]

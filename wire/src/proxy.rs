@@ -109,7 +109,7 @@ impl<'a> Field<'a> for Proxied<'a> {
         let caller = Identity::read(reader, "caller")?;
         let nonce = Nonce::read(reader, "nonce")?;
         let kind = reader.u16("kind")?;
-        if !is_relayed(kind) {
+        if !Kind::from_code(kind)?.is_relayed() {
             return Err(DecodeError::Invalid("kind"));
         }
         let mut probe = *reader;
@@ -119,15 +119,11 @@ impl<'a> Field<'a> for Proxied<'a> {
     }
     fn arbitrary(rng: &mut Rng) -> Self {
         let mut request = Request::arbitrary(rng);
-        while !is_relayed(request.kind()) {
+        while !Kind::from_code(request.kind()).is_ok_and(Kind::is_relayed) {
             request = Request::arbitrary(rng);
         }
         Proxied::new(Identity::arbitrary(rng), Nonce::arbitrary(rng), Box::leak(Box::new(request)))
     }
-}
-
-fn is_relayed(kind: u16) -> bool {
-    Kind::from_code(kind).is_ok_and(Kind::is_relayed)
 }
 
 impl PartialEq for Proxied<'_> {

@@ -48,6 +48,11 @@ impl Relay {
                 call.is_located = true;
                 self.enqueue(id);
             }
+            // This request has no field that can be invalid, so the node has failed to decode its kind.
+            (Reply::Rejected(Rejection { status: Status::Invalid, .. }), Operation::ExpireSession(_)) => {
+                let detail = "the cell's leader does not know this request; upgrade the nodes";
+                self.on_rejected(id, &Rejection::new(Status::Unsupported, detail), now);
+            }
             (Reply::Rejected(rejection), _) => self.on_rejected(id, rejection, now),
             (Reply::Granted(grant), _) if call.needs_confirmation(grant) => {
                 let deadline = now.plus_ms(self.config.call_timeout_ms);

@@ -1,6 +1,8 @@
 //! Samples of the messages that only proxies send and receive.
 
 use super::*;
+use crate::cursor::Reader;
+use crate::field::Field;
 use crate::proxy::{ClaimAction, Identity, KeepAliveRow, Proxied, RenewedRow, UpdateClaim};
 use crate::transport::KeyPrefix;
 
@@ -51,4 +53,13 @@ fn administrative_and_nested_requests_cannot_be_relayed() {
             assert_eq!(Request::decode(frame), Err(DecodeError::Invalid("kind")));
         });
     }
+}
+
+#[test]
+fn relayed_request_of_a_later_release_has_an_unknown_kind() {
+    let mut body = Vec::new();
+    Identity::Anonymous.put(&mut body);
+    NONCE.put(&mut body);
+    0x01ff_u16.put(&mut body);
+    assert_eq!(Proxied::read(&mut Reader::new(&body), "proxied"), Err(DecodeError::UnknownKind(0x01ff)));
 }
