@@ -76,16 +76,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
         tracing::warn!("{mistake}");
     }
     warn_if_unreachable(&settings);
-    let existing = nearest_existing(&settings.node.data);
-    // Not an error, because a container may always run as root on a user's volume.
-    if let Some(owner) = owner_locked_out(existing) {
-        tracing::warn!(
-            "running as root, but {} belongs to uid {owner}, who cannot read the files that root creates \
-             there; if the node will run as that user, as it does under systemd, run this command as that \
-             user instead",
-            existing.display()
-        );
-    }
+    warn_if_owner_is_locked_out(&settings.node.data);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut signals = runtime.block_on(async { shutdown::Signals::listen(shutdown::OnHangUp::Ignore) })?;
     if !arguments.check && !settings.node.data.exists() {
@@ -122,10 +113,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let client = ports.client;
     let peer = ports.peer;
     let node = settings.node.node;
-    let proxy_listener = match &settings.proxy {
-        Some(table) => Some(proxy::bind(resolve_listen_address(&table.listen)?)?),
-        None => None,
-    };
+    let mut proxy_listener = bind_proxy(&settings)?;
     let mut proxy_config = proxy::embedded(&settings)?;
     let http_address = http.as_ref().map(TcpListener::local_addr).transpose()?;
     let proxy_address = proxy_listener.as_ref().map(TcpListener::local_addr).transpose()?;
@@ -161,6 +149,8 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     let directory = match directory {
         Some(directory) => directory,
         None => {
+            // An open port would keep callers waiting, although another proxy could serve them.
+            drop(proxy_listener);
             let wait = empty::wait(&settings, &ports, http.as_ref());
             let is_formatted = runtime.block_on(async {
                 tokio::select! {
@@ -173,6 +163,7 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
                 return Ok(());
             }
             let directory = empty::open(&mut settings)?;
+            proxy_listener = bind_proxy(&settings)?;
             proxy_config = proxy::embedded(&settings)?;
             directory
         }
@@ -221,6 +212,27 @@ fn serve(arguments: &ServeArgs) -> Result<()> {
     runtime.block_on(shutdown::wait(signals, vec![running], proxy))?;
     tracing::info!(%node, "stopped");
     Ok(())
+}
+
+fn bind_proxy(settings: &ServeConfig) -> Result<Option<TcpListener>, NodeError> {
+    settings.proxy.as_ref().map(|table| proxy::bind(resolve_listen_address(&table.listen)?)).transpose()
+}
+
+/// This is no error, because a container may always run as root on a user's volume.
+fn warn_if_owner_is_locked_out(data: &Path) {
+    let existing = nearest_existing(data);
+    let Some(owner) = owner_locked_out(existing) else { return };
+    // The directories above this one have other programs' files too.
+    let own = data.ancestors().take_while(|path| !path.exists() && path.file_name().is_some()).last();
+    // The final slash makes `chown` follow a symbolic link.
+    let own = own.unwrap_or(data).join("");
+    tracing::warn!(
+        "running as root, but {} belongs to uid {owner}, who cannot read the files that root creates there; \
+         if the node will run as that user, as it does under systemd, stop this process, give that user any \
+         such files with `chown -R {owner} {}`, and run this command as that user instead",
+        existing.display(),
+        shell_word(&own.display().to_string())
+    );
 }
 
 /// Debian and Ubuntu resolve a host's own name to 127.0.1.1, where no other host can reach it.
@@ -295,6 +307,12 @@ fn load_tls(
             "`tls.cert` is not valid for this node's client address, so clients will reject it unless they \
              set --tls-server-name; check that the certificate belongs to this node"
         );
+    }
+    // A node that starts logs these itself.
+    if arguments.check
+        && let Some(warning) = tls.as_ref().map(ServerTls::warning).filter(|it| !it.is_empty())
+    {
+        tracing::warn!("{warning}");
     }
     if arguments.strict
         && let Some(state) = tls.as_ref().map(ServerTls::state)

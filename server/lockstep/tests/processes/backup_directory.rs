@@ -338,11 +338,12 @@ fn root_leaves_no_files_that_the_service_cannot_read() {
     cli.fails("restore --config node-1.toml --epoch 1 --grace 0s backups", 70, "belongs to uid 65534");
 
     // `serve` only warns, because a container may always run as root.
-    for data in ["data-1", "data-1/new"] {
+    for (data, own) in [("data-1", "data-1/"), ("data-1/new/data", "data-1/new/")] {
         cli.write("edited.toml", &cli.read("node-1.toml").replacen("data-1", data, 1));
         let node = cli.spawn("serve --config edited.toml");
         let log = await_stderr(&node, "the data directory is empty");
         assert!(log.contains("running as root") && log.contains("belongs to uid 65534"), "{log}");
+        assert!(log.contains(&format!("`chown -R 65534 {}`", cli.path(own).display())), "{log}");
     }
 }
 

@@ -7,6 +7,7 @@ mod operation;
 mod restore;
 mod security;
 mod slew;
+mod waiting_node;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
