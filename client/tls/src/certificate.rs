@@ -73,6 +73,8 @@ pub struct Certificate {
     pub not_after: u64,
     /// Identifies the key in a deny-list.
     pub fingerprint: Fingerprint,
+    /// Whether this is a CA's certificate. No connection can use one as its own, so a deny-list cannot deny it.
+    pub is_ca: bool,
 }
 
 impl Certificate {
@@ -97,6 +99,7 @@ impl Certificate {
             addresses: Vec::new(),
             not_after: u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0),
             fingerprint: Fingerprint(Sha256::digest(parsed.public_key().raw).into()),
+            is_ca: parsed.is_ca(),
         };
         let names = parsed.subject_alternative_name().map_err(|error| malformed(&error))?;
         for name in names.iter().flat_map(|names| &names.value.general_names) {

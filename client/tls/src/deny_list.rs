@@ -4,10 +4,12 @@
 //! comment, the entry denies nothing, so it is reported.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::certificate::FINGERPRINT_PREFIX;
+use crate::secrets::has_secret;
 use crate::{DenyList, Error, Fingerprint, files};
 
 /// The contents of a deny-list.
@@ -21,7 +23,9 @@ pub(crate) struct DenyListFile {
 impl DenyListFile {
     /// Fails if the file is unreadable, or a line is malformed.
     pub(crate) fn read(path: &Path) -> Result<DenyListFile, Error> {
-        let text = files::read(path, "the deny-list (`tls.deny_list` or --tls-deny-list)")?;
+        let text = files::read(path, |error| unreadable(path, error))?;
+        // `lines` would take a file with CR line ends for one line, most of which is a comment.
+        let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let mut keys = BTreeSet::new();
         for (number, line) in (1..).zip(text.lines()) {
             let (entry, comment) = line.split_once('#').unwrap_or((line, ""));
@@ -51,6 +55,15 @@ impl DenyListFile {
             )
         })
     }
+}
+
+/// The list holds no secret, so its path is quoted even without a file name extension.
+fn unreadable(path: &Path, error: &io::Error) -> Error {
+    const SETTING: &str = "the deny-list (`tls.deny_list` or --tls-deny-list)";
+    if has_secret(&path.to_string_lossy()) {
+        return files::unreadable(path, SETTING, error);
+    }
+    Error::file(path, format!("cannot read {SETTING}: {error}"))
 }
 
 fn is_comment_marker(character: char) -> bool {

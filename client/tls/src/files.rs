@@ -21,8 +21,8 @@ use crate::{Certificate, Error};
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Reads a text file without its byte-order marks, which concatenation also leaves in the middle.
-/// `setting` names the origin of `path` in an error.
-pub(crate) fn read(path: &Path, setting: &str) -> Result<String, Error> {
+/// `describe` converts an I/O error.
+pub(crate) fn read(path: &Path, describe: impl FnOnce(&io::Error) -> Error) -> Result<String, Error> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
         Ok(len) if len as u64 > FILE_BYTES_MAX => Err(Error::file(path, "the file is larger than 4 MiB")),
@@ -31,7 +31,7 @@ pub(crate) fn read(path: &Path, setting: &str) -> Result<String, Error> {
             "the file has binary data, such as DER or UTF-16; convert it to ASCII text",
         )),
         Ok(_) => Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "")),
-        Err(error) => Err(unreadable(path, setting, &error)),
+        Err(error) => Err(describe(&error)),
     }
 }
 
@@ -68,7 +68,8 @@ impl PemFile {
     ///
     /// Fails if the file is unreadable, too large or not text.
     pub fn read(path: &Path, setting: &str) -> Result<PemFile, Error> {
-        let text = read(path, setting)?.replace("----------BEGIN ", "-----\n-----BEGIN ");
+        let text = read(path, |error| unreadable(path, setting, error))?;
+        let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
         Ok(PemFile { path: path.to_owned(), text })
     }
 

@@ -95,6 +95,8 @@ struct Material {
     expiries: [(&'static str, u64); 2],
     /// The subjects of the certificates that cause `expiries`.
     expiring: [String; 2],
+    /// The CAs in `ca` and `cert`.
+    authorities: Vec<Certificate>,
 }
 
 impl Material {
@@ -128,7 +130,8 @@ impl Material {
             let first = certificates.iter().find(|certificate| Some(certificate.not_after) == expiry);
             first.map(|certificate| certificate.subject.clone()).unwrap_or_default()
         });
-        Ok(Material { files, verifier, own, fingerprint, expiries, expiring })
+        let authorities = roots.into_iter().chain(chain).filter(|certificate| certificate.is_ca).collect();
+        Ok(Material { files, verifier, own, fingerprint, expiries, expiring, authorities })
     }
 
     fn covers(&self, host: &ServerName<'_>) -> bool {
@@ -306,6 +309,15 @@ impl ServerTls {
         }
         if self.denied.keys.contains(&self.material.fingerprint) {
             warnings.push("the node's own certificate is on the deny-list".to_owned());
+        }
+        if let Some(ca) =
+            self.material.authorities.iter().find(|it| self.denied.keys.contains(&it.fingerprint))
+        {
+            warnings.push(format!(
+                "the deny-list has the key of the CA {:?}, which denies nothing; replace the entry {} with \
+                 those of the certificates to deny",
+                ca.subject, ca.fingerprint
+            ));
         }
         warnings.extend(self.denied.warning());
         let errors = self.reload_errors.iter();

@@ -99,7 +99,7 @@ fn deny_list_that_may_hide_an_appended_entry_loads_with_a_warning() {
         ServerTls::load(options.clone()).unwrap().warning()
     };
     let entries = [format!("{other} # "), format!("{other} #"), format!("# {other} # CN=b")];
-    for last in ["### Keys ###", "# keys ", "# keys\r"].map(str::to_owned).into_iter().chain(entries) {
+    for last in ["### Keys ###", "# keys "].map(str::to_owned).into_iter().chain(entries) {
         assert!(warning(format!("\r\n{last}{key} # CN=a\n")).starts_with("line 2 "), "{last:?}");
     }
     assert!(warning(format!("### Keys ###{key}\n")).starts_with("line 1 "));

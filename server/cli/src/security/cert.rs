@@ -59,7 +59,7 @@ enum CertCommand {
     Show {
         /// PEM file.
         file: PathBuf,
-        /// Print only the first certificate's fingerprint, as a deny-list entry.
+        /// Print only a deny-list entry, for the first certificate that is not a CA's.
         #[arg(long)]
         fingerprint: bool,
     },
@@ -104,7 +104,13 @@ fn execute(command: CertCommand) -> Outcome {
         CertCommand::Client(issue) => issue.run(CertificateRole::Client, &[]),
         CertCommand::Show { file, fingerprint: false } => show(&file),
         CertCommand::Show { file, fingerprint: true } => {
-            let certificate = Certificate::read_all(&file)?.remove(0);
+            let certificate = Certificate::read_all(&file)?.into_iter().find(|it| !it.is_ca).ok_or_else(|| {
+                format!(
+                    "{} has only CA certificates, which a deny-list cannot deny; name the certificate of a \
+                     client, proxy or node, or see \"Rotate the CA\" in docs/ops/tls.md",
+                    file.display()
+                )
+            })?;
             // The last line of a deny-list may be a comment, which would swallow an appended entry.
             let line_break = if stdout_ends_mid_line() { "\n" } else { "" };
             Ok(format!("{line_break}{} # {}", certificate.fingerprint, escape(&certificate.subject)))

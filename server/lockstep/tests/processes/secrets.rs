@@ -97,6 +97,7 @@ fn configuration_is_not_echoed() {
         (format!("{tls}\ntls.key = [{key:?}]"), &key, "tls.key"),
         (format!("{tls}\ntls.key = \"{key}\""), &key, "tls.key"),
         (format!("{tls}\ntls.key = {key}"), &key, "tls.key"),
+        (format!("{tls}\ntls.key = 'certs/a.key'\ntls.deny_list = '{token}'"), &token, "tls.deny_list"),
     ] {
         cli.write("node.toml", &format!("{CONFIG}\n{lines}"));
         for options in ["--check", "--check --log-format json"] {

@@ -230,6 +230,60 @@ fn deny_list_with_an_entry_inside_a_comment_loads_and_fails_health() {
 }
 
 #[test]
+fn deny_list_with_cr_line_ends_denies_every_entry() {
+    let mut cluster = tls::format(1, SINGLE_CELL, "");
+    let mut list = "# Denied keys\n".to_owned();
+    for name in ["first", "second"] {
+        cluster.cert("certs", &format!("client {name}"));
+        list += &Cli::of(&cluster).ok(&format!("cert show --fingerprint certs/{name}.crt"));
+    }
+    replace(&cluster.tls_file("denied"), &list.replace('\n', "\r"));
+    cluster.start_all();
+    for name in ["first", "second"] {
+        cli_as(&cluster, name).eventually("status", 77, "deny-list");
+    }
+    cli_as(&cluster, "admin").eventually("health", 0, "healthy");
+}
+
+#[test]
+fn fingerprint_is_never_that_of_a_ca() {
+    let cluster = tls::format(1, SINGLE_CELL, "");
+    let cli = Cli::of(&cluster);
+    cli.fails("cert show --fingerprint certs/ca.crt", 70, "has only CA certificates");
+    cli.write("bundle.crt", &(cli.read("certs/ca.crt") + &cli.read("certs/admin.crt")));
+    assert_eq!(
+        cli.ok("cert show --fingerprint bundle.crt"),
+        cli.ok("cert show --fingerprint certs/admin.crt")
+    );
+}
+
+#[test]
+fn check_and_health_name_the_entries_that_deny_nothing() {
+    let mut cluster = tls::format(1, SINGLE_CELL, "");
+    let cli = Cli::of(&cluster);
+    let check = "serve --check --config node-1.toml";
+    assert!(!cli.expect(check, 0, "ready to start").contains("deny-list"));
+    let entry = cli.ok("cert show --fingerprint certs/admin.crt");
+    replace(&cluster.tls_file("denied"), &format!("### Denied keys ###{entry}"));
+    cli.expect(check, 0, "line 1 of the deny-list has an entry inside a comment");
+
+    let ca = cli.ok("cert show certs/ca.crt");
+    replace(&cluster.tls_file("denied"), ca.split_once("fingerprint: ").unwrap().1);
+    cluster.start_all();
+    cli_as(&cluster, "admin").eventually("health", 1, "the deny-list has the key of the CA");
+    cli.expect(check, 0, "the deny-list has the key of the CA");
+}
+
+#[test]
+fn missing_deny_list_is_named_by_its_path() {
+    let cluster = tls::format(1, SINGLE_CELL, "");
+    let path = cluster.tls_file("denied");
+    std::fs::remove_file(&path).unwrap();
+    let expected = format!("{}: cannot read the deny-list", path.display());
+    Cli::of(&cluster).fails("serve --config node-1.toml", 78, &expected);
+}
+
+#[test]
 fn plaintext_beyond_loopback_must_be_explicit() {
     let cluster = tls::format(1, SINGLE_CELL, "");
     let cli = Cli::of(&cluster);
