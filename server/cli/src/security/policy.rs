@@ -13,6 +13,7 @@ use lockstep_inspect::cluster::{query_any_cell, query_cells, select_cells};
 use lockstep_inspect::table;
 use lockstep_inspect::text::{group_by_message, pluralize};
 use lockstep_wire::CellId;
+use lockstep_wire::limit::LEASE_MS_MAX;
 use lockstep_wire::policy::{
     ANONYMOUS, ANY_NAMESPACE, Permission, Policy, PolicyId, Principal, PrincipalId, checksum,
 };
@@ -121,7 +122,16 @@ fn invalid(path: &Path, detail: String) -> Error {
 
 fn load(path: &Path) -> Result<Policy, Error> {
     let text = read_text(path).map_err(|error| error.to_string());
-    text.and_then(|text| file::parse(&text)).map_err(|detail| invalid(path, detail))
+    let policy = text.and_then(|text| file::parse(&text)).map_err(|detail| invalid(path, detail))?;
+    // This is no error, because a lock's name may have spaces.
+    for name in policy.namespaces.keys().filter(|name| name.trim() != *name) {
+        print_stderr(&format!(
+            "warning: namespace {name:?} starts or ends with a space, which is probably a mistake; its \
+             permissions and quotas do not apply to {:?}",
+            name.trim()
+        ));
+    }
+    Ok(policy)
 }
 
 fn check(policy: &Policy, only: Option<&str>) -> String {
@@ -185,6 +195,13 @@ fn changes(old: &Policy, new: &Policy) -> Vec<String> {
     ];
     let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
     kinds.map(|(kind, names)| format!("{kind}: {}", names.join(", "))).collect()
+}
+
+/// Whether any namespace may have longer leases under `new`, including one that neither policy lists.
+fn raises_max_lease(old: &Policy, new: &Policy) -> bool {
+    let limit = |policy: &Policy, namespace| policy.quotas(namespace).1.lease_ms_max.min(LEASE_MS_MAX);
+    let listed = old.namespaces.keys().chain(new.namespaces.keys()).map(String::as_str);
+    listed.chain([ANY_NAMESPACE]).any(|namespace| limit(new, namespace) > limit(old, namespace))
 }
 
 /// Whether the policy has a cluster admin whose name starts with `prefix`.
@@ -278,6 +295,13 @@ async fn apply(path: &Path, is_dry_run: bool, mut cluster: ClusterArgs) -> Resul
     let updated: Vec<CellId> = done.iter().map(|(cell, _)| *cell).collect();
     group_by_message(done).iter().for_each(|line| print(line));
     group_by_message(failed).iter().for_each(|line| print_stderr(line));
+    let previous = updated.iter().flat_map(|cell| &before[usize::from(cell.0)]);
+    if previous.map(|info| &info.policy).any(|old| raises_max_lease(old, &policy)) {
+        print(
+            "this policy raises `max_lease`, so `restore --grace safe` would wait too briefly with any earlier \
+             backup; save a new one now with `lockstep snapshot save LOCATION`",
+        );
+    }
     if let Err(error) = print_surviving_holds(&client, &updated).await {
         print_stderr(&format!("the policy is in effect, but {error}"));
     }

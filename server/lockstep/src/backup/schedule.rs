@@ -12,9 +12,10 @@ use std::ffi::OsString;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lockstep_core::Span;
+use lockstep_inspect::text::shell_word;
 use lockstep_node::status::StatusHandle;
 use lockstep_node::{BackupStats, NodeError};
 use lockstep_tls::ServerOptions;
@@ -186,6 +187,7 @@ pub(crate) fn start(config: BackupConfig, cells: u16, node: StatusHandle) -> Res
         error: None,
         cancelled: None,
         saved_policy_version: 0,
+        deferred_policy_version: 0,
         policy_due: Instant::now(),
         retry_delay: RETRY_DELAY_MIN,
     };
@@ -224,6 +226,8 @@ struct Scheduler {
     cancelled: Option<JoinHandle<()>>,
     /// The highest version of the policy that this node knows to be in a backup.
     saved_policy_version: u64,
+    /// The highest version whose deferral this node has logged.
+    deferred_policy_version: u64,
     /// The earliest time at which a later version causes an attempt.
     policy_due: Instant,
     /// The delay after the next failure.
@@ -243,6 +247,9 @@ impl Scheduler {
                         let period = self.config.period(cell, self.cells);
                         let delay = self.attempt(period, is_unsaved.then_some(policy_version)).await;
                         due = Instant::now() + delay;
+                    }
+                    if is_unsaved {
+                        self.log_any_deferral(policy_version, due);
                     }
                 }
                 // The next leader reports its own failures.
@@ -322,6 +329,24 @@ impl Scheduler {
         };
         self.node.ingress.backups.send_replace(Some(self.stats));
         delay.max(DURATION_MIN)
+    }
+
+    /// Logs once that a policy must wait for its backup. The regular attempt at `due` would save it too.
+    fn log_any_deferral(&mut self, policy_version: u64, due: Instant) {
+        let delay = due.min(self.policy_due).saturating_duration_since(Instant::now());
+        let is_new = policy_version > self.saved_policy_version.max(self.deferred_policy_version);
+        // A failure has its own message.
+        if is_new && !delay.is_zero() && self.error.is_none() {
+            self.deferred_policy_version = policy_version;
+            tracing::warn!(
+                policy_version,
+                due = %humantime::format_rfc3339_seconds(SystemTime::now() + delay),
+                "deferred the backup of a changed policy, so that older backups are not evicted; until it is \
+                 due, a restore brings back an earlier policy and its `max_lease`. To save one now, run \
+                 `lockstep snapshot save {}`",
+                shell_word(&self.config.prefix.to_string())
+            );
+        }
     }
 
     /// Returns `None` if the backup was cancelled because this node lost leadership.

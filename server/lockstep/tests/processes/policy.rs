@@ -179,6 +179,8 @@ fn only_a_node_certificate_administers_a_tls_cluster_without_a_policy() {
         let output = shop.expect(line, 77, "only a node's certificate");
         assert!(output.contains("only then set `admins`"), "{output:?}");
     }
+    Cli::of(&cluster).ok("token create token");
+    node.expect("policy show --token-file token", 77, "use that certificate, and send no token");
     assert!(!shop.path("stolen").exists());
     let identity = shop.json("whoami");
     assert_eq!((&identity["cluster_admin"], &identity["permissions"]["*"]), (&false.into(), &"admin".into()));
@@ -290,5 +292,25 @@ fn scrape_and_top_show_only_readable_namespaces() {
         let page = scrape(&headers).replace("hidden 1", "hidden{} 1");
         assert_eq!(series.map(|text| page.contains(text)), expected, "{headers}");
         assert!(page.contains("lockstep_raft_has_leader"));
+    }
+}
+
+#[test]
+fn namespace_with_a_space_at_either_end_is_named_as_a_likely_mistake() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    for (name, is_mistake) in [("shop ", true), (" shop", true), ("shop\u{a0}", true), ("my shop", false)] {
+        cli.write(
+            "policy.toml",
+            &format!("principals.anonymous.cluster_admin = true\n[namespaces.'{name}']"),
+        );
+        for line in ["policy check policy.toml", "policy apply policy.toml"] {
+            let stderr = cli.eventually(line, 0, "").stderr;
+            assert_eq!(
+                stderr.contains(&format!("namespace {name:?} starts or ends")),
+                is_mistake,
+                "{stderr}"
+            );
+        }
     }
 }

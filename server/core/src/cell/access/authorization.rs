@@ -45,9 +45,9 @@ pub(crate) fn lacks_cluster_admin(subject: Subject, name: &str) -> String {
 /// How a subject that lacks `cluster_admin` can go on, as the end of a sentence.
 fn advice(subject: Subject) -> &'static str {
     if subject.authority == Authority::Open {
-        ", which only a node's certificate has while there is no policy; use that certificate. To appoint \
-         other admins, first apply a policy with it that also lists your applications, and only then set \
-         `admins`, which alone would lock them out"
+        ", which only a node's certificate has while there is no policy; use that certificate, and send no \
+         token, which would take precedence. To appoint other admins, first apply a policy with it that also \
+         lists your applications, and only then set `admins`, which alone would lock them out"
     } else {
         ""
     }

@@ -18,8 +18,7 @@ use crate::command::snapshot::load;
 pub(super) struct NotDue {
     /// The newest backup, which is recent.
     pub(super) newest: Entry,
-    /// Zero if that backup is known to have the required policy. Otherwise, the time until another one may be
-    /// saved.
+    /// Zero if that backup has the required policy. Otherwise, the time until another one may be saved.
     pub(super) policy_delay: Duration,
 }
 
@@ -32,19 +31,16 @@ pub(super) async fn check(
 ) -> Option<NotDue> {
     let interval = args.scheduled?;
     let newest = recent(entries, now_ms, interval)?;
-    let Some(required) = args.policy_version else {
-        return Some(NotDue { newest, policy_delay: Duration::ZERO });
-    };
-    let policy_delay = early_delay(entries, now_ms, interval, args.keep.unwrap_or(NonZeroUsize::MAX));
-    if policy_delay.is_zero() {
+    if let Some(required) = args.policy_version {
         let url = series.url(newest);
         let saved = tokio::task::spawn_blocking(move || read_policy_version(&url)).await;
         // An unreadable backup needs a successor too. If the store is at fault, saving reports that.
         if saved.expect("reading a backup does not panic").is_none_or(|saved| saved < required) {
-            return None;
+            let policy_delay = early_delay(entries, now_ms, interval, args.keep.unwrap_or(NonZeroUsize::MAX));
+            return (!policy_delay.is_zero()).then_some(NotDue { newest, policy_delay });
         }
     }
-    Some(NotDue { newest, policy_delay })
+    Some(NotDue { newest, policy_delay: Duration::ZERO })
 }
 
 /// Returns the version of the policy in a backup's first cell, or `None` if it is unreadable.
