@@ -67,7 +67,7 @@ type Config struct {
 	TLS *tls.Config
 
 	// Token is a bearer token. It needs TLS, except on loopback. Surrounding whitespace and a byte-order mark are ignored.
-	// The default is LOCKSTEP_AUTH_TOKEN, unless a token file is set.
+	// The default is LOCKSTEP_AUTH_TOKEN, unless a token file is set. [Config.Format] hides it.
 	Token string
 	// TokenFile has the token instead, and is read for each request. While it is missing or malformed, the previous
 	// token applies. The default is LOCKSTEP_TOKEN_FILE.
@@ -75,6 +75,22 @@ type Config struct {
 
 	// IgnoreEnvironment disables all of these environment variables.
 	IgnoreEnvironment bool
+}
+
+// Format prints the settings with a placeholder for the token. Package fmt cannot call it on an unexported field of
+// another struct, so use TokenFile or LOCKSTEP_AUTH_TOKEN if you print such a struct.
+func (c Config) Format(state fmt.State, verb rune) {
+	// The inner Config has no methods, and gives %#v the same type name.
+	type settings Config
+	type Config settings
+	fmt.Fprintf(state, fmt.FormatString(state, verb), Config(c.redacted()))
+}
+
+func (c Config) redacted() Config {
+	if c.Token != "" {
+		c.Token = "[redacted]"
+	}
+	return c
 }
 
 func (c Config) withDefaults() (Config, error) {

@@ -30,7 +30,8 @@ const (
 
 type transport struct {
 	// open ends when the client can send no more requests.
-	open        context.Context
+	open context.Context
+	// config lacks the token, because fmt can reach this field from a [Client].
 	config      Config
 	reporter    reporter
 	token       func() string
@@ -64,7 +65,7 @@ func newTransport(open context.Context, config Config, reporter reporter) (*tran
 	if err != nil {
 		return nil, err
 	}
-	t := &transport{open: open, config: config, reporter: reporter, token: token}
+	t := &transport{open: open, config: config.redacted(), reporter: reporter, token: token}
 	t.silenceMax = min(max(config.TTL/5, 500*time.Millisecond), 2*time.Second)
 	for _, address := range config.Proxies {
 		url, err := config.proxyURL(address)
