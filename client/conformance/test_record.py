@@ -216,3 +216,23 @@ def test_record_has_no_answer_in_a_gap(cluster, recorder, fault):
     assert recorder.holders(before) == [OWNER]
     assert [recorder.holders(at) for at in (start, (start + end) / 2, end)] == [UNKNOWN] * 3
     assert recorder.holders(after) == ([] if fault is restored else [OWNER])
+
+
+@pytest.mark.parametrize("asked", [1030, 1060], ids=["following", "past"])
+def test_query_state_does_not_grow_with_the_number_of_holds(asked: int) -> None:
+    """jq copies the state for each line, so a growing state would make the query quadratic."""
+
+    def largest_state(holds: int) -> int:
+        texts = {second: ["tick"] for second in range(1000, 1090, 5)}
+        texts[1000] = [json.dumps({"state": {"revision": "1"}})]
+        bodies = [{"name": NAME, "session": "s", "acquire_id": f"{id:04}", "revision": "2"} for id in range(holds)]
+        events = [{kind: body} for body in bodies for kind in ("held", "ended")]
+        texts[1040] = [json.dumps(event) for event in events]
+        journal = "".join(f"{second:010}.000000 host sh[1]: {text}\n" for second in texts for text in texts[second])
+        traced = QUERY.replace("| .last = $now", "| (tojson | length | debug) as $size | .last = $now")
+        script = f"journalctl() {{ cat; }}; name={NAME} time={asked}\n{traced}"
+        done = subprocess.run(["sh", "-c", script], input=journal, capture_output=True, text=True, check=True)
+        assert json.loads(done.stdout) == {"holders": [], "next": events if asked < 1040 else []}
+        return max(json.loads(line)[1] for line in done.stderr.splitlines())
+
+    assert largest_state(200) == largest_state(2)
