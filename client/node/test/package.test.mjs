@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { cpSync, mkdtempSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
@@ -65,6 +65,16 @@ test("the package has its licence, and one copy of its classes for require and i
   assert.deepEqual(files, ["LICENSE", "README.md", "dist", "package.json"]);
   const program = `import("lockstep-client").then((it) => console.log(it.Client === require("lockstep-client").Client))`;
   assert.equal(run("node", "-e", program), "true\n");
+});
+
+test("the script that `npm ci` runs builds a copy of the folder outside the repository", () => {
+  const copy = join(project, "vendor/lockstep/node");
+  for (const file of ["package.json", "tsconfig.json", "tsconfig.esm.json", "src"]) {
+    cpSync(join(source, file), join(copy, file), { recursive: true });
+  }
+  symlinkSync(join(source, "node_modules"), join(copy, "node_modules"));
+  run("npm", "run", "--prefix", copy, "prepare");
+  assert.equal(run("node", "-p", `typeof require("./vendor/lockstep/node").Client`), "function\n");
 });
 
 for (const [format, outfile] of Object.entries({ esm: "bundle.mjs", cjs: "bundle.cjs" })) {
