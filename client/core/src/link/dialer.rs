@@ -50,8 +50,20 @@ const APPROACH_RETRY_MS: u64 = 10_000;
 /// A failed home that is one of several members starts this far into its backoff, because the others should
 /// serve.
 const MEMBER_RETRIES_SKIPPED: u32 = 6;
-/// The other members that a link tries during its reserve. A balancer gets twice as many attempts.
+/// The same for a home that may be a balancer, whose next attempt may reach another member.
+const BALANCER_RETRIES_SKIPPED: u32 = 1;
+/// The other members that a link tries during its reserve.
 const RESERVE_ATTEMPTS: u64 = 4;
+/// A balancer in front of several members gets this many times as many attempts.
+const BALANCER_RATE_FACTOR: u64 = 2;
+/// The attempts to leave a stopping member are this many times as far apart.
+const LEAVING_STAGGER_FACTOR: u64 = 2;
+/// A postponed ping waits for this multiple of the expected latency.
+const PING_LATENCY_FACTOR: u64 = 2;
+/// A link without a known deadline assumes a TTL of this many silence timeouts.
+const SILENCES_PER_TTL: u64 = 4;
+/// The assumed TTL divided by the length of the reserve.
+const RESERVES_PER_TTL: u64 = 3;
 
 /// The node that answers a link's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -273,7 +285,7 @@ impl Dialer {
             return now;
         }
         let expected_ms = self.pacing.latency_ms.min(self.pacing.silence_ms);
-        now.plus_ms(2 * expected_ms)
+        now.plus_ms(PING_LATENCY_FACTOR * expected_ms)
     }
 
     pub(super) fn set_local_deadline(&mut self, deadline: Option<Time>, now: Time) {
@@ -476,7 +488,8 @@ impl Dialer {
     fn reserve(&self) -> Option<Range<Time>> {
         self.budget.reserve().or_else(|| {
             let start = self.search.unanswered_since?.plus_ms(self.pacing.silence_ms);
-            Some(start..start.plus_ms(self.pacing.silence_ms.saturating_mul(4) / 3))
+            let ttl_ms = self.pacing.silence_ms.saturating_mul(SILENCES_PER_TTL);
+            Some(start..start.plus_ms(ttl_ms / RESERVES_PER_TTL))
         })
     }
 
@@ -563,7 +576,7 @@ impl Dialer {
         let may_be_balancer = self.candidates.may_home_be_balancer();
         let waited_ms = if may_be_balancer { now.ms_since(self.search.since) } else { u64::MAX };
         // Each attempt on a balancer may reach the failed member again, so many must fit into a TTL.
-        let rate = if may_be_balancer && self.has_other_members { 2 } else { 1 };
+        let rate = if may_be_balancer && self.has_other_members { BALANCER_RATE_FACTOR } else { 1 };
         self.search.home_at = now.plus_ms(self.pacing.stagger_ms(waited_ms).div_ceil(rate));
         if may_be_balancer {
             self.search.home_at = self.within_reserve(self.search.home_at, rate * RESERVE_ATTEMPTS, now);
@@ -599,7 +612,7 @@ impl Dialer {
             Some(_) | None => 0,
         };
         // A stopping member still serves, so its clients can wait longer in the queues of the others.
-        let factor = if self.state == State::Leaving { 2 } else { 1 };
+        let factor = if self.state == State::Leaving { LEAVING_STAGGER_FACTOR } else { 1 };
         self.wait_for_attempts(factor * self.pacing.stagger_ms(waited_ms), now);
         let is_stale = |it: &&Attempt| {
             self.is_stale(it, now)
@@ -662,7 +675,11 @@ impl Dialer {
                 return;
             }
             self.search.home_retries = self.search.home_retries.saturating_add(1);
-            let skipped = if self.candidates.may_home_be_balancer() { 1 } else { MEMBER_RETRIES_SKIPPED };
+            let skipped = if self.candidates.may_home_be_balancer() {
+                BALANCER_RETRIES_SKIPPED
+            } else {
+                MEMBER_RETRIES_SKIPPED
+            };
             self.search.home_at =
                 self.pacing.retry_time(self.search.home_retries.saturating_add(skipped), now);
             if self.search.home_retries > 1 || self.attempts.list.iter().any(|it| it.address != address) {
