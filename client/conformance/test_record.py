@@ -7,6 +7,7 @@ import re
 import shlex
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -218,21 +219,31 @@ def test_record_has_no_answer_in_a_gap(cluster, recorder, fault):
     assert recorder.holders(after) == ([] if fault is restored else [OWNER])
 
 
+def query_burst(script: str, holds: int, asked: int) -> list[str]:
+    """Runs a query on a journal with that many ended holds at second 1040. Returns the lines of its stderr."""
+    texts = {second: ["tick"] for second in range(1000, 1090, 5)}
+    texts[1000] = [json.dumps({"state": {"revision": "1"}})]
+    bodies = [{"name": NAME, "session": "s", "acquire_id": f"{id:05}", "revision": "2"} for id in range(holds)]
+    events = [{kind: body} for body in bodies for kind in ("held", "ended")]
+    texts[1040] = [json.dumps(event) for event in events]
+    journal = "".join(f"{second:010}.000000 host sh[1]: {text}\n" for second in texts for text in texts[second])
+    script = f"journalctl() {{ cat; }}; name={NAME} time={asked}\n{script}"
+    done = subprocess.run(["sh", "-c", script], input=journal, capture_output=True, text=True, check=True)
+    assert json.loads(done.stdout) == {"holders": [], "next": events if asked < 1040 else []}
+    return done.stderr.splitlines()
+
+
 @pytest.mark.parametrize("asked", [1030, 1060], ids=["following", "past"])
 def test_query_state_does_not_grow_with_the_number_of_holds(asked: int) -> None:
     """jq copies the state for each line, so a growing state would make the query quadratic."""
+    traced = QUERY.replace("| .last = $now", "| (tojson | length | debug) as $size | .last = $now")
+    few, many = (max(json.loads(line)[1] for line in query_burst(traced, holds, asked)) for holds in (2, 200))
+    assert many == few
 
-    def largest_state(holds: int) -> int:
-        texts = {second: ["tick"] for second in range(1000, 1090, 5)}
-        texts[1000] = [json.dumps({"state": {"revision": "1"}})]
-        bodies = [{"name": NAME, "session": "s", "acquire_id": f"{id:04}", "revision": "2"} for id in range(holds)]
-        events = [{kind: body} for body in bodies for kind in ("held", "ended")]
-        texts[1040] = [json.dumps(event) for event in events]
-        journal = "".join(f"{second:010}.000000 host sh[1]: {text}\n" for second in texts for text in texts[second])
-        traced = QUERY.replace("| .last = $now", "| (tojson | length | debug) as $size | .last = $now")
-        script = f"journalctl() {{ cat; }}; name={NAME} time={asked}\n{traced}"
-        done = subprocess.run(["sh", "-c", script], input=journal, capture_output=True, text=True, check=True)
-        assert json.loads(done.stdout) == {"holders": [], "next": events if asked < 1040 else []}
-        return max(json.loads(line)[1] for line in done.stderr.splitlines())
 
-    assert largest_state(200) == largest_state(2)
+def test_query_memory_does_not_grow_with_the_number_of_holds() -> None:
+    """An object keeps the slots of its deleted keys, and jq copies those too."""
+    report = "import resource, sys; print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss, file=sys.stderr)"
+    measured = f"{QUERY}exec {shlex.join([sys.executable, '-c', report])}"
+    few_kib, many_kib = (int(query_burst(measured, holds, 1060)[0]) for holds in (2, 20_000))
+    assert many_kib < few_kib + 1024
