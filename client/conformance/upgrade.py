@@ -130,7 +130,7 @@ def relay_a_later_request(cluster: Cluster) -> None:
     """Sends `expire-session`, which the earlier nodes may not know, through a current proxy."""
 
     def call(method: str, **fields: object) -> dict[str, object]:
-        tls = "--cacert certs/ca.crt --cert certs/ops.crt --key certs/ops.key"
+        tls = "--cacert certs/ca.crt --cert certs/app.crt --key certs/app.key"
         url = f"https://{cluster.addresses['proxy2']}/v1/{method}"
         return dict(json.loads(operate(cluster, CURRENT, f"curl --silent {tls} --json '{json.dumps(fields)}' {url}")))
 
