@@ -69,15 +69,21 @@ impl SilentNode {
             // Only without a leader may a follower's outdated list count.
             let statuses: Vec<_> =
                 leader(members).map_or_else(|| members.values().flatten().collect(), |it| vec![it]);
-            for member in statuses.into_iter().flat_map(|status| &status.members) {
-                let address = member.address.clone();
-                let is_silent = matches!(members.get(&address), None | Some(Err(Error::Unavailable { .. })));
-                let node = nodes.entry(member.node).or_insert(SilentNode {
-                    id: member.node,
-                    address,
-                    is_down: true,
-                });
-                node.is_down &= is_silent && !member.is_reachable;
+            for status in statuses {
+                // Except on a leader, "reachable" means only connected, and a frozen node stays connected.
+                // That is a sign of life only while a leader's heartbeats show that the cell works.
+                let has_leader = status.leader != NodeId(0);
+                for member in &status.members {
+                    let address = member.address.clone();
+                    let is_silent =
+                        matches!(members.get(&address), None | Some(Err(Error::Unavailable { .. })));
+                    let node = nodes.entry(member.node).or_insert(SilentNode {
+                        id: member.node,
+                        address,
+                        is_down: true,
+                    });
+                    node.is_down &= is_silent && !(has_leader && member.is_reachable);
+                }
             }
         }
         for status in cells.iter().flat_map(|(_, members)| members.values().flatten()) {

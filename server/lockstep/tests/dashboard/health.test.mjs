@@ -65,6 +65,20 @@ test('stopped nodes are shown as down, with the next step', OPTIONS, async (t) =
   }
 });
 
+for (const [survivor, priority] of [['leader', 9], ['follower', 1]]) {
+  test(`frozen nodes are shown as down by the former ${survivor}`, OPTIONS, async (t) => {
+    const cluster = new Cluster(t);
+    const nodes = await cluster.serve(1, (node) => `leader_priority = ${node === 1 ? priority : node}`);
+    await cluster.init();
+    const page = await open(t, `http://${nodes[0].http}`);
+    await shows(page, `#cells tbody td:nth-child(${survivor === 'leader' ? 2 : 4})`, 'leader');
+    for (const node of nodes.slice(1)) node.process.kill('SIGSTOP');
+    await shows(page, '#health', 'no leader');
+    for (const node of [2, 3]) await shows(page, `#current-nodes tbody tr:nth-child(${node})`, 'down');
+    await screenshots(page, 'frozen');
+  });
+}
+
 test('a reached quota is named, and nobody sees an outage', OPTIONS, async (t) => {
   const { cluster, nodes, openAs } = await startTeams(t, 'max_connections = 20');
   const clients = Array.from({ length: 19 }, (_, index) => cluster.start(`lock /ls/shop/${index} --ttl 60s ${as('shop')}`, ...HOLD));
