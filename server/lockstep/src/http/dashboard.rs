@@ -24,6 +24,7 @@ use lockstep_inspect::json::{blocked_json, lock_summary_json, session_json};
 use lockstep_net::Turns;
 use lockstep_node::status::StatusHandle;
 use lockstep_wire::diagnosis::Overview;
+use lockstep_wire::policy::{ANY_NAMESPACE, Permission};
 use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, NodeId, ReplicaRole, Status, routing_name};
 use serde_json::{Value, json};
@@ -201,6 +202,7 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         "version": env!("CARGO_PKG_VERSION"),
         "now_ms": SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis()),
         "principal": principal.map(|principal| &principal.name),
+        "own_sessions_only": !principal.is_some_and(|it| it.may(Permission::Read, ANY_NAMESPACE)),
         "health": dashboard.health.latest(&dashboard.viewers.endpoint, &viewer),
         "cells": cells,
         "activity": Activity::of(&activities).as_json(),

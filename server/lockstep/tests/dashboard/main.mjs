@@ -60,7 +60,7 @@ test('a queue builds up behind a holder that stops responding', OPTIONS, async (
   assert.doesNotMatch(await page.textContent('main'), /unavailable/i);
   await lease('/ls/shop/order/7', 'order-1').closed;
   lease('/ls/shop/order/7', 'order-2');
-  await search(page, '/ls/shop/order');
+  await page.goto(`${url}/#lock=/ls/shop/order`);
   await shows(page, '#health', 'No recent use');
   await screenshots(page, 'prefix');
   await page.click('#health a');

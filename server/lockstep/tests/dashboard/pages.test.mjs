@@ -51,6 +51,40 @@ test('a search finds a path with or without its slash', OPTIONS, async (t) => {
   await shows(page, '#holds .note', '50 of 100 locks');
 });
 
+test('a search for an unused name lists the held locks below it', OPTIONS, async (t) => {
+  const { url, leases } = await start(t);
+  for (const name of ['orders/1', 'orders/2', 'stock', 'stock/1']) await leases.acquire(`/ls/inv/${name}`, name);
+  const page = await open(t, url);
+  await shows(page, '#namespaces', 'inv');
+  await search(page, '/ls/inv/orders');
+  await shows(page, 'h1', '/ls/inv/orders');
+  assert.deepEqual(await page.locator('#holds a').allTextContents(), ['/ls/inv/orders/1', '/ls/inv/orders/2']);
+  await screenshots(page, 'path-without-slash');
+  await page.goBack();
+  await shows(page, '#cells');
+  await search(page, '/ls/inv/stock');
+  await shows(page, '#holders', 'stock');
+  await search(page, '/ls/inv/order');
+  await shows(page, '#health', 'No recent use');
+  // An open page of a lock stays open.
+  await leases.acquire('/ls/inv/order/1', 'late');
+  for (let refresh = 0; refresh < 3; refresh++) await page.waitForResponse(/api\/lock/);
+  await shows(page, '#health', 'No recent use');
+});
+
+test("a namespace's page says that its late sessions are of all namespaces", OPTIONS, async (t) => {
+  const { cluster, url } = await start(t);
+  const holder = cluster.start('lock /ls/pay/job --ttl 30s', ...HOLD);
+  const page = await open(t, url);
+  await shows(page, '.tiles .card:first-child dd', /^1$/);
+  holder.kill('SIGSTOP');
+  await search(page, 'shop');
+  await shows(page, 'h1', '/ls/shop');
+  await shows(page, '#late', `/${holder.pid}`);
+  assert.equal(await page.innerText('#late h2'), 'Late keep-alives in all namespaces');
+  await screenshots(page, 'late-elsewhere');
+});
+
 test('a name keeps its spaces', OPTIONS, async (t) => {
   const { url, leases } = await start(t);
   await leases.acquire('/ls/inv/daily  report ', 'reporter');

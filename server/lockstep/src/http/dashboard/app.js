@@ -2,7 +2,7 @@
 
 import { Samples } from './charts.js';
 import { h, patch } from './dom.js';
-import { errorPage, link, lockPage, outagePage, overviewPage, quotaPage } from './views.js';
+import { errorPage, isUnused, link, lockPage, outagePage, overviewPage, quotaPage } from './views.js';
 
 const INTERVAL_MS = 1000;
 /** Each attempt can take a connection that the viewer's applications need. */
@@ -17,6 +17,10 @@ let samples = new Samples();
 let timer;
 /** Increases with each refresh, so that the reply to an earlier one is dropped. */
 let generation = 0;
+/** The fragment of the latest search, until its result is known. */
+let searched = null;
+/** Whether the URL's fragment reveals nothing of a viewer with credentials, so that it can outlast a sign-in. */
+let isFragmentPublic = history.state === null;
 
 async function get(path, parameters) {
   const token = sessionStorage.getItem(TOKEN);
@@ -27,6 +31,12 @@ async function get(path, parameters) {
   const body = await response.json();
   if (!response.ok) throw Object.assign(new Error(body.error), { status: response.status });
   return body;
+}
+
+/** Reads a lock. A search for an unused name means the held locks below it, if there are any. */
+async function getLock(name, isSearch) {
+  const lock = await get('lock', { name });
+  return { ...lock, meansPath: isSearch && isUnused(lock) && (await get('holds', { path: name })).locks_total > 0 };
 }
 
 function stop() {
@@ -50,7 +60,9 @@ function claimHistoryEntry() {
 /** Removes everything that the tab keeps for a viewer, apart from the page, which `showSignIn` clears. */
 function forgetViewer() {
   sessionStorage.clear();
+  if (isFragmentPublic) history.replaceState(null, '');
   claimHistoryEntry();
+  searched = null;
   samples = new Samples();
   document.title = 'Lockstep';
   $('#rejection').textContent = '';
@@ -104,15 +116,18 @@ async function refresh() {
   const page = ({ overview, detail }) => (name ? lockPage(overview, detail) : overviewPage(overview, path, detail, samples));
   const [summary, details] = await Promise.allSettled([
     get('overview', { path: path ?? '' }),
-    name ? get('lock', { name }) : path && get('holds', { path }),
+    name ? getLock(name, hash === searched) : path && get('holds', { path }),
   ]);
   if (current !== generation) return;
+  if (details.value) searched = null;
+  if (details.value?.meansPath) return location.replace(link({ path: name }));
   const [overview, error] = [summary.value, summary.reason ?? details.reason];
   const interval = error?.status === 429 ? QUOTA_INTERVAL_MS : INTERVAL_MS;
   if (!document.hidden) timer = setTimeout(refresh, Math.max(100, started + interval - performance.now()));
+  const hasToken = Boolean(sessionStorage.getItem(TOKEN));
   if (error?.status === 401) {
     // A missing token needs no explanation, unless it is not enough.
-    const isExpected = !sessionStorage.getItem(TOKEN) && error.message.startsWith('a token or');
+    const isExpected = !hasToken && error.message.startsWith('a token or');
     return showSignIn(isExpected ? '' : error.message);
   }
   if (!sessionStorage.getItem(VISIT)) sessionStorage.setItem(VISIT, Math.random());
@@ -127,13 +142,15 @@ async function refresh() {
   } else if (error || overview.cells.every((cell) => cell.error)) {
     const last = recall(hash);
     const isSameCluster = last && (!overview || overview.cluster === last.overview.cluster);
-    show(outagePage(name ?? path, overview, error, isSameCluster && { time: last.time, content: page(last) }));
+    show(outagePage(name ?? path, overview, error, isSameCluster && { time: last.time, content: page(last) }, hasToken));
   } else {
     const state = { hash, time: Date.now(), overview, detail: details.value };
     // Cells lose their quorum moments apart, and the first must not drop out of the last known state.
     if (!overview.cells.some((cell) => cell.error)) remember(state);
     show(page(state));
   }
+  const shown = error ? recall(hash)?.overview : overview;
+  isFragmentPublic = !hasToken && (!shown || shown.principal === 'anonymous');
 }
 
 $('#search').addEventListener('submit', (event) => {
@@ -141,7 +158,8 @@ $('#search').addEventListener('submit', (event) => {
   // A name may end in a space, but never in a slash.
   const text = $('#search input').value.trimStart();
   const name = (text.startsWith('/') ? text : `/ls/${text}`).replace(/\/+$/, '');
-  location.hash = link(name.split('/').length > 3 && !text.endsWith('/') ? { lock: name } : { path: name });
+  searched = link(name.split('/').length > 3 && !text.endsWith('/') ? { lock: name } : { path: name });
+  location.hash = searched;
   event.target.reset();
 });
 

@@ -259,7 +259,8 @@ function nodes({ health }, id = 'nodes') {
   ], 'Waiting for the health check.'));
 }
 
-function lateSessions(overview) {
+/** A session belongs to no namespace, so the page of a `path` has the same rows as the overview. */
+function lateSessions(overview, path) {
   const left = (row) => row.ttl_ms - row.silence_ms;
   const rows = gather(overview, 'late').sort((a, b) => left(a) - left(b));
   // Beyond this many rows, a session that one cell omitted could be closer to expiry than those shown.
@@ -267,16 +268,17 @@ function lateSessions(overview) {
   const cut = rows.length > 0 && portion(shown.length, rows.length, isRankingCut(overview, 'late'), 'sessions');
   const note = notes(
     cut,
+    overview.own_sessions_only && 'shows only your own sessions',
     'silent for at least half of the TTL',
     missing(overview),
     isScanPartial(overview) && 'may be incomplete',
     (cut || isScanPartial(overview)) && 'run lockstep sessions');
-  return card('late', 'Late keep-alives', note, table(shown, [
+  return card('late', path ? 'Late keep-alives in all namespaces' : 'Late keep-alives', note, table(shown, [
     ['Client', (row) => [h('bdi', row.client_id), ' ', h('span.id', `session ${row.session} as ${row.principal}`)], '.text'],
     ['Holds', (row) => count(row.holds), '.number'],
     ['Silent for', (row) => duration(row.silence_ms), '.number.wide'],
     ['Expires in', (row) => duration(left(row)), '.number'],
-  ], 'No session is late.'));
+  ], overview.own_sessions_only ? "None of your sessions is late. Another principal's may be." : 'No session is late.'));
 }
 
 function replica(cell, node) {
@@ -348,11 +350,17 @@ function disconnected() {
   ]);
 }
 
+/** Without a quorum, a node admits the viewers that its copy of the policy lists, and cannot reject the others. */
+function admissionAdvice(hasToken) {
+  return hasToken
+    ? 'If your token is mistyped, sign out and enter it again. Otherwise, open the dashboard of another node, or run lockstep health.'
+    : 'If the cluster requires credentials, select "Use a token" and sign in to see the full diagnosis. Otherwise, run lockstep health.';
+}
+
 /** One error, and the `last` known content of the page, if any. `overview` is missing if its request failed. */
-export function outagePage(name, overview, error, last) {
-  const failure = () => (error.status
-    ? banner('bad', 'Unavailable', error.message, ['Open the dashboard of another node, or run lockstep health.'])
-    : disconnected());
+export function outagePage(name, overview, error, last, hasToken) {
+  const advice = overview ? 'Open the dashboard of another node, or run lockstep health.' : admissionAdvice(hasToken);
+  const failure = () => (error.status ? banner('bad', 'Unavailable', error.message, [advice]) : disconnected());
   return [
     name && !last && title(name),
     overview?.cells.some((cell) => cell.error) ? health(overview) : failure(),
@@ -377,11 +385,13 @@ export function overviewPage(overview, path, held, samples) {
     waits(overview),
     namespaces(overview),
     !path && partitions(overview),
-    path ? lateSessions(overview) : h('div.columns', nodes(overview), lateSessions(overview)),
+    path ? lateSessions(overview, path) : h('div.columns', nodes(overview), lateSessions(overview)),
     path && holds(overview, held),
     !path && cells(overview),
   ];
 }
+
+export const isUnused = (lock) => lock.holders_total + lock.waiters_total + lock.delays_total + lock.history.holds.length === 0;
 
 function lockState(lock) {
   if (lock.in_grace_period) return badge('warn', `post-restore grace period, ${duration(lock.grace_left_ms)} left`);
@@ -399,20 +409,22 @@ export function lockPage(overview, lock) {
     row.value !== '' && h('div', h('span.id', 'value '), h('bdi.value', row.value)),
   ];
   const tone = (reason) => (['released', 'closed', 'cancelled'].includes(reason) ? 'neutral' : 'warn');
-  const isUnused = lock.holders_total + lock.waiters_total + lock.delays_total + holds.length === 0;
   const isOfLock = ({ pool }) => [`${pool}/members`, `${pool}/partitions`].includes(lock.name);
+  const holdersNote = notes(
+    shown(lock.holders, lock.holders_total),
+    overview.own_sessions_only && lock.holders_total > 0 && 'only your own sessions are marked if they are silent');
   const delaysNote = notes(shown(lock.delays, lock.delays_total), 'ended holds that still block grants');
   const below = h('a', { href: link({ path: lock.name }) }, 'locks below this path');
   return [
     title(lock.name, ' ', lockState(lock)),
     problems(overview),
-    isUnused
+    isUnused(lock)
       ? banner('neutral', 'No recent use of this exact name', [
         /\s$/.test(lock.name) && 'It ends in a space. ', 'Check the spelling, or see the ', below, '.',
       ])
       : h('p', 'This page covers only this exact name. See also the ', below, '.'),
     workers(overview.activity.workers.filter(isOfLock), overview.activity.workers_partial),
-    card('holders', 'Holders', shown(lock.holders, lock.holders_total), table(lock.holders, [
+    card('holders', 'Holders', holdersNote, table(lock.holders, [
       ['Client', holder, '.text'],
       ['Token', (row) => row.token, '.number'],
       ['Ends in', (row) => duration(row.left_ms), '.number.wide'],
