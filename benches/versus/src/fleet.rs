@@ -11,7 +11,7 @@ use lockstep_local::process::{Process, Signal, cpu_time, rss_bytes};
 use lockstep_local::summary::median;
 use serde::Serialize;
 
-use crate::go::{CERTIFICATE_FLAGS, Clients};
+use crate::library::{CERTIFICATE_FLAGS, Clients};
 use crate::load::{OPEN_TIMEOUT, Servers};
 use crate::program::{self, Program};
 use crate::report::write_table;

@@ -122,6 +122,12 @@ pub(crate) struct Totals {
     last_error: Option<String>,
 }
 
+impl Totals {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.done == 0 && self.errors == 0
+    }
+}
+
 /// Totals and CPU times at the start or end of a measurement.
 pub(crate) struct Sample {
     at: Instant,

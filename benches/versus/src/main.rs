@@ -4,17 +4,17 @@
 //! cargo run --release --manifest-path benches/versus/Cargo.toml
 //! ```
 //!
-//! Building requires `protoc`. Running requires `etcd`, `redis-server` and Go. `.ci/setup versus` installs
-//! them, and `docs/reference/performance.md` explains the results.
+//! Building requires `protoc`. Running requires `etcd`, `redis-server`, Go, Python, Node.js, a JDK and Maven.
+//! `.ci/setup versus` installs them, and `docs/reference/performance.md` explains the results.
 //!
-//! One system runs at a time, and all servers are stopped on exit. Except in the [`storm`] and for the [`go`]
-//! libraries, all clients use the same runtime configuration in this process.
+//! One system runs at a time, and all servers are stopped on exit. Except in the [`storm`] and for a
+//! [`library`] in another language, all clients use the same runtime configuration in this process.
 
 mod chart;
 mod cpu;
 mod failover;
 mod fleet;
-mod go;
+mod library;
 mod load;
 mod program;
 mod report;
@@ -22,7 +22,7 @@ mod storm;
 mod system;
 mod workload;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Display;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -36,14 +36,15 @@ use serde::Serialize;
 use tempfile::TempDir;
 
 use crate::failover::Fault;
+use crate::library::Language;
 use crate::load::{Measurement, drive};
 use crate::program::Program;
-use crate::report::{FailoverRow, Machine, Report, Row, SystemInfo, is_supported};
-use crate::system::System;
+use crate::report::{FailoverRow, Machine, Report, Row, SystemInfo, skip_reason};
 use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd, Tls, issue_certificates};
 use crate::system::grpc::Grpc;
 use crate::system::lockstep::Lockstep;
 use crate::system::redis::Redis;
+use crate::system::{Server, System};
 use crate::workload::{Work, Workload};
 
 /// Approximate time to start and stop a system.
@@ -76,7 +77,7 @@ struct Arguments {
     /// Number of Lockstep nodes, and of etcd members
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(3..=7))]
     nodes: u8,
-    /// Duration of each measurement, after a 1 s warm-up
+    /// Duration of each measurement, after a warm-up of 1 s, or of up to 30 s for a JIT compiler
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=3_600))]
     seconds: u32,
     /// Number of measurements per system and workload; 0 skips the workloads
@@ -158,16 +159,13 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let is_selected = |workload: &Workload| arguments.only.contains(workload);
     let workloads: Vec<Workload> = Workload::value_variants().iter().copied().filter(is_selected).collect();
     let mut loads = schedule(&systems, &workloads, arguments.rounds);
-    loads.retain(|(workload, system)| is_supported(*workload, *system));
+    loads.retain(|(workload, system)| skip_reason(*workload, *system).is_none());
     let faults = schedule(&replicated, &Fault::ALL, arguments.failovers);
     ensure!(loads.len() + faults.len() > 0, "these options leave nothing to measure");
 
     let data = arguments.data()?;
     let programs = find_programs(arguments, &systems)?;
-    let needs_go = loads.iter().any(|(_, system)| system.uses_go());
-    let go_pairs = needs_go.then(|| program::build_go("pairs")).transpose();
-    let go_pairs =
-        go_pairs.context("cannot measure the Go libraries (skip them with --without etcd-go,go)")?;
+    let pairs = build_pairs(&loads)?;
     let etcd_certs = if loads.iter().any(|(workload, _)| workload.uses_tls()) {
         let lockstep = program::find(System::Lockstep, arguments.lockstep.as_deref())?;
         Some(issue_certificates(&lockstep.path, &data)?)
@@ -176,7 +174,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     };
     let bench = Bench {
         programs,
-        go_pairs,
+        pairs,
         etcd_certs,
         data,
         nodes: arguments.nodes.into(),
@@ -184,9 +182,9 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     };
 
     let measured = Duration::from_secs(arguments.seconds.into());
-    let overhead = load::WARM_UP + SETUP_ESTIMATE;
-    let estimate = (overhead + measured) * u32::try_from(loads.len())?
-        + (overhead + FAILOVER_ESTIMATE) * u32::try_from(faults.len())?;
+    let load_estimates = loads.iter().map(|(_, system)| SETUP_ESTIMATE + system.warm_up(measured) + measured);
+    let estimate = load_estimates.sum::<Duration>()
+        + (SETUP_ESTIMATE + load::WARM_UP + FAILOVER_ESTIMATE) * u32::try_from(faults.len())?;
     let minutes = estimate.as_secs().div_ceil(60);
     eprintln!("{} measurements and {} failovers, about {minutes} min.", loads.len(), faults.len());
 
@@ -194,6 +192,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         system: *system,
         version: bench.programs[system].version.clone(),
         usage: system.usage(),
+        warm_up_seconds: system.warm_up(measured).as_secs(),
     };
     let report = Report {
         machine: machine(&bench.data),
@@ -231,14 +230,27 @@ fn run_fleet(arguments: &Arguments, options: &fleet::Options) -> anyhow::Result<
 
 fn find_programs(arguments: &Arguments, systems: &[System]) -> anyhow::Result<HashMap<System, Program>> {
     let find = |system: &System| {
-        let given = match system {
-            System::Etcd | System::EtcdGo => &arguments.etcd,
-            System::Redis => &arguments.redis,
-            System::Lockstep | System::Direct | System::Grpc | System::Go => &arguments.lockstep,
+        let given = match system.server() {
+            Server::Etcd => &arguments.etcd,
+            Server::Redis => &arguments.redis,
+            Server::Lockstep => &arguments.lockstep,
         };
         Ok((*system, program::find(*system, given.as_deref())?))
     };
     systems.iter().map(find).collect()
+}
+
+/// Builds the `pairs` program of each language that has a measurement.
+fn build_pairs(loads: &[(Workload, System)]) -> anyhow::Result<HashMap<Language, PathBuf>> {
+    let languages: HashSet<Language> = loads.iter().filter_map(|(_, system)| system.language()).collect();
+    let build = |language: Language| {
+        let name = language.name();
+        let path = program::build_pairs(language).with_context(|| {
+            format!("cannot measure the {name} libraries (`.ci/setup versus` installs their tools, and --without skips them)")
+        })?;
+        Ok((language, path))
+    };
+    languages.into_iter().map(build).collect()
 }
 
 /// Returns the measurements in execution order. The order of systems rotates each round.
@@ -256,8 +268,8 @@ fn schedule<T: Copy>(systems: &[System], cases: &[T], rounds: u32) -> Vec<(T, Sy
 /// Starts, measures and stops one system at a time.
 struct Bench {
     programs: HashMap<System, Program>,
-    /// Built only if a measurement needs it.
-    go_pairs: Option<PathBuf>,
+    /// Built only if a measurement needs them.
+    pairs: HashMap<Language, PathBuf>,
     /// Issued only if a workload uses TLS.
     etcd_certs: Option<TempDir>,
     data: PathBuf,
@@ -272,7 +284,6 @@ impl Bench {
         systems: &[System],
         measured: Duration,
     ) -> Vec<Row> {
-        let go_pairs = || self.go_pairs.as_deref().expect("the Go program was built");
         let mut rows = BTreeMap::new();
         for (number, &(workload, system)) in (1..).zip(schedule) {
             let mut progress =
@@ -299,27 +310,43 @@ impl Bench {
                 System::Grpc => {
                     drive(&Grpc::start(program, data, self.nodes)?, workload, measured, &mut update).await
                 }
-                System::EtcdGo => {
-                    let certs = self.etcd_certs.as_ref().filter(|_| workload.uses_tls());
-                    // Lockstep's nodes use TLS between them too.
-                    let tls = certs.map(|certs| Tls { certs: certs.path(), includes_peers: true });
-                    let etcd =
-                        Etcd::start_with(program, data, self.nodes, self.etcd_election_ms, tls).await?;
-                    go::drive(go_pairs(), &etcd, workload, measured)
-                }
-                System::Go if workload.uses_tls() => {
-                    let nodes = Lockstep::start_with_tls(program, data, self.nodes)?;
-                    go::drive(go_pairs(), &Grpc::in_front_of(nodes)?, workload, measured)
-                }
-                System::Go => {
-                    go::drive(go_pairs(), &Grpc::start(program, data, self.nodes)?, workload, measured)
-                }
+                _ => self.drive_library(system, program, workload, measured).await,
             });
             progress.end(&outcome);
             let row = rows.entry(workload).or_insert_with(|| Row::new(workload, systems.iter().copied()));
             row.add(system, outcome);
         }
         rows.into_values().collect()
+    }
+
+    /// Starts the servers of a system whose clients are in a `pairs` program, and runs that program.
+    async fn drive_library(
+        &self,
+        system: System,
+        program: &Path,
+        workload: Workload,
+        measured: Duration,
+    ) -> anyhow::Result<Measurement> {
+        let library = system.library().expect("the clients are not in Rust");
+        let pairs = &self.pairs[&library.language];
+        if system.server() == Server::Etcd {
+            let certs = self.etcd_certs.as_ref().filter(|_| workload.uses_tls());
+            // Lockstep's nodes use TLS between them too.
+            let tls = certs.map(|certs| Tls { certs: certs.path(), includes_peers: true });
+            let etcd = Etcd::start_with(program, &self.data, self.nodes, self.etcd_election_ms, tls).await?;
+            return library::drive(pairs, library, &etcd, workload, measured);
+        }
+        let nodes = if workload.uses_tls() {
+            Lockstep::start_with_tls(program, &self.data, self.nodes)?
+        } else {
+            Lockstep::start(system, program, &self.data, self.nodes)?
+        };
+        match library.language {
+            Language::Python => library::drive(pairs, library, &nodes, workload, measured),
+            Language::Go | Language::Node | Language::Java => {
+                library::drive(pairs, library, &Grpc::in_front_of(nodes)?, workload, measured)
+            }
+        }
     }
 
     fn run_failovers(&self, schedule: &[(Fault, System)], systems: &[System]) -> Vec<FailoverRow> {
@@ -333,11 +360,11 @@ impl Bench {
                     )
                     .await
                 }
-                System::Redis | System::EtcdGo | System::Go => unreachable!("failover is not scheduled"),
                 System::Lockstep | System::Direct => {
                     failover::measure(&Lockstep::start(system, program, data, self.nodes)?, fault).await
                 }
                 System::Grpc => failover::measure(&Grpc::start(program, data, self.nodes)?, fault).await,
+                _ => unreachable!("failover is not scheduled"),
             });
             let message = match &outcome {
                 Ok(gap) => format!("{} ms", gap.as_millis()),

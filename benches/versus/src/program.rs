@@ -1,4 +1,4 @@
-//! Locates or builds the server executables, so that a missing one is reported before any measurement starts.
+//! Locates or builds the executables, so that a missing one is reported before any measurement starts.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use lockstep_local::process::Process;
 
-use crate::system::System;
+use crate::library::Language;
+use crate::system::{Server, System};
 
 const BUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
 
@@ -21,17 +22,17 @@ pub(crate) struct Program {
 
 /// Uses `given` if set. Otherwise searches the PATH, or builds Lockstep.
 pub(crate) fn find(system: System, given: Option<&Path>) -> anyhow::Result<Program> {
-    let path = match (system, given) {
+    let path = match (system.server(), given) {
         (_, Some(given)) => given.to_owned(),
-        (System::Etcd | System::EtcdGo, None) => on_path("etcd").context(
-            "`etcd` not found on the PATH: install it (Debian: apt-get install etcd-server), pass \
-             --etcd PATH, or skip it with --without etcd,etcd-go",
+        (Server::Etcd, None) => on_path("etcd").context(
+            "`etcd` not found on the PATH: install it (Debian: apt-get install etcd-server), pass --etcd PATH, \
+             or skip it with --without etcd,etcd-go,etcd-python,etcd-node,etcd-node-lease,etcd-java",
         )?,
-        (System::Redis, None) => on_path("redis-server").context(
+        (Server::Redis, None) => on_path("redis-server").context(
             "`redis-server` not found on the PATH: install it (Debian: apt-get install redis-server), \
              pass --redis PATH, or skip it with --without redis",
         )?,
-        (System::Lockstep | System::Direct | System::Grpc | System::Go, None) => build()?,
+        (Server::Lockstep, None) => build()?,
     };
     // Do not resolve symlinks: Debian's Redis is a multi-call binary that depends on `argv[0]`.
     let path = std::path::absolute(&path).with_context(|| format!("cannot run {}", path.display()))?;
@@ -57,11 +58,11 @@ fn version(system: System, path: &Path) -> anyhow::Result<String> {
 
 /// Parses `--version` output. Returns `None` if it is from another program.
 fn version_in(system: System, stdout: &str) -> Option<String> {
-    let rest = match system {
-        System::Etcd | System::EtcdGo => stdout.strip_prefix("etcd Version: ")?,
+    let rest = match system.server() {
+        Server::Etcd => stdout.strip_prefix("etcd Version: ")?,
         // Also matches Valkey.
-        System::Redis => stdout.split_once(" server v=")?.1,
-        System::Lockstep | System::Direct | System::Grpc | System::Go => stdout.strip_prefix("lockstep ")?,
+        Server::Redis => stdout.split_once(" server v=")?.1,
+        Server::Lockstep => stdout.strip_prefix("lockstep ")?,
     };
     rest.split_whitespace().next().map(str::to_owned)
 }
@@ -82,6 +83,22 @@ fn build() -> anyhow::Result<PathBuf> {
     built_executable(&building.stdout()).context("cargo did not report the path of `lockstep`")
 }
 
+/// Builds a language's `pairs` program, next to this executable.
+pub(crate) fn build_pairs(language: Language) -> anyhow::Result<PathBuf> {
+    if language == Language::Go {
+        return build_go("pairs");
+    }
+    let directory = env::current_exe()?.with_file_name(format!("pairs-{}", language.name()));
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/build"));
+    command.arg(language.name()).arg(&directory);
+    // Python's native core is optimized whenever the Rust clients in this process are.
+    if language == Language::Python && !cfg!(debug_assertions) {
+        command.arg("--release");
+    }
+    run_build(command)?;
+    Ok(directory.join("pairs"))
+}
+
 /// Builds one of the programs in `go`, next to this executable.
 pub(crate) fn build_go(name: &str) -> anyhow::Result<PathBuf> {
     let go = on_path("go").context("`go` not found on the PATH")?;
@@ -89,9 +106,14 @@ pub(crate) fn build_go(name: &str) -> anyhow::Result<PathBuf> {
     let source = format!("{}/go/{name}", env!("CARGO_MANIFEST_DIR"));
     let mut command = Command::new(go);
     command.args(["build", "-o"]).arg(&path).current_dir(&source);
-    let status = Process::spawn_with_stderr(Stdio::inherit(), command).wait(BUILD_TIMEOUT);
-    ensure!(status.is_some_and(|status| status.success()), "failed to build {source}; see Go's output above");
+    run_build(command).with_context(|| format!("cannot build {source}"))?;
     Ok(path)
+}
+
+fn run_build(command: Command) -> anyhow::Result<()> {
+    let status = Process::spawn_with_stderr(Stdio::inherit(), command).wait(BUILD_TIMEOUT);
+    ensure!(status.is_some_and(|status| status.success()), "the build failed; see its output above");
+    Ok(())
 }
 
 /// Extracts the path of `lockstep` from cargo's JSON messages.

@@ -9,21 +9,24 @@ use lockstep_local::summary::{median, table};
 use serde::Serialize;
 
 use crate::failover::Fault;
+use crate::library::Language;
 use crate::load::Measurement;
 use crate::system::System;
 use crate::workload::{Work, Workload};
 
-const NO_WAIT_QUEUE: &str =
-    "Redis has no wait queue: clients must poll, so handoffs/s would only measure the polling rate.";
-const TRANSPORTS: &str = "Rows marked \"mutual TLS\" use it on every link, also between the servers, with the \
-    same kind of certificates for both systems and X25519 for their clients. All other rows use plaintext on \
+const TRANSPORTS: &str = "Columns marked \"mutual TLS\" use it on every link, also between the servers, with the \
+    same kind of certificates for both systems and X25519 for their clients. All other columns use plaintext on \
     every link.";
-/// The ratios to report, with their column headings.
-const RATIOS: [(System, System, &str); 4] = [
+/// The ratios to report, with their labels.
+const RATIOS: [(System, System, &str); 8] = [
     (System::Lockstep, System::Etcd, "Default vs. etcd"),
     (System::Lockstep, System::Redis, "Default vs. Redis"),
     (System::Grpc, System::Etcd, "gRPC vs. etcd"),
     (System::Go, System::EtcdGo, "Go vs. etcd's Go"),
+    (System::Python, System::EtcdPython, "Python vs. aetcd"),
+    (System::Node, System::EtcdNode, "Node.js vs. etcd3's lock"),
+    (System::Node, System::EtcdNodeLease, "Node.js vs. etcd3 with a shared lease"),
+    (System::Java, System::EtcdJava, "Java vs. jetcd"),
 ];
 const LINE_WIDTH: usize = 118;
 /// Fraction of CPUs that other processes may use before the report warns of noise.
@@ -57,6 +60,7 @@ pub(crate) struct SystemInfo {
     pub(crate) system: System,
     pub(crate) version: String,
     pub(crate) usage: &'static str,
+    pub(crate) warm_up_seconds: u64,
 }
 
 impl SystemInfo {
@@ -69,6 +73,13 @@ impl SystemInfo {
             System::Grpc => "Over gRPC".to_owned(),
             System::EtcdGo => "etcd, Go library".to_owned(),
             System::Go => "Lockstep, Go library".to_owned(),
+            System::EtcdPython => "etcd, aetcd for Python".to_owned(),
+            System::Python => "Lockstep, Python library".to_owned(),
+            System::EtcdNode => "etcd, etcd3 for Node.js".to_owned(),
+            System::EtcdNodeLease => "etcd, etcd3 with a shared lease".to_owned(),
+            System::Node => "Lockstep, Node.js library".to_owned(),
+            System::EtcdJava => "etcd, jetcd for Java".to_owned(),
+            System::Java => "Lockstep, Java library".to_owned(),
         }
     }
 }
@@ -91,6 +102,8 @@ pub(crate) struct Row {
 #[derive(Debug, Serialize)]
 pub(crate) struct Cell {
     pub(crate) system: System,
+    /// Why the system cannot run the workload.
+    skipped: Option<&'static str>,
     /// In the workload's unit. `None` if skipped or if every round failed.
     median: Option<f64>,
     /// Average number of CPUs used by the clients (median of the rounds).
@@ -117,6 +130,7 @@ impl Row {
     pub(crate) fn new(workload: Workload, systems: impl Iterator<Item = System>) -> Row {
         let cell = |system| Cell {
             system,
+            skipped: skip_reason(workload, system),
             median: None,
             client_cpus: None,
             server_cpus: None,
@@ -223,15 +237,19 @@ fn score(workload: Workload, measurement: &Measurement) -> f64 {
     }
 }
 
-pub(crate) fn is_supported(workload: Workload, system: System) -> bool {
-    if workload.uses_tls() {
-        return system.uses_go();
+/// Returns why a system cannot run a workload, or `None` if it can.
+pub(crate) fn skip_reason(workload: Workload, system: System) -> Option<&'static str> {
+    if workload.uses_tls() && system.language() != Some(Language::Go) {
+        return Some("only the Go program uses TLS");
     }
-    match workload.work() {
-        Work::Pairs => true,
-        Work::Handoffs => system != System::Redis,
-        // The libraries schedule their own keep-alives.
-        Work::KeepAlives => !system.uses_go(),
+    match (workload.work(), system) {
+        (Work::Handoffs, System::Redis | System::EtcdNode | System::EtcdNodeLease) => {
+            Some("its lock cannot wait, so handoffs/s would only measure the polling rate")
+        }
+        (Work::KeepAlives, _) if system.library().is_some() => {
+            Some("the library schedules its own keep-alives")
+        }
+        _ => None,
     }
 }
 
@@ -305,40 +323,46 @@ impl Report {
             || self.failovers.iter().flat_map(|row| &row.cells).any(|cell| !cell.failures.is_empty())
     }
 
-    /// Returns `title` and a heading for each system.
-    fn header(&self, title: &str) -> Vec<String> {
-        [title.to_owned()].into_iter().chain(self.systems.iter().map(SystemInfo::heading)).collect()
+    /// Returns a table row for each system, with a value for each workload.
+    fn system_rows(
+        &self,
+        value: impl Fn(Workload, &Cell) -> Option<String>,
+    ) -> impl Iterator<Item = (String, Vec<Option<String>>)> {
+        self.systems.iter().enumerate().map(move |(index, info)| {
+            (
+                info.heading(),
+                self.workloads.iter().map(|row| value(row.workload, &row.cells[index])).collect(),
+            )
+        })
     }
 
     fn write_throughput(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let has = |system| self.systems.iter().any(|info| info.system == system);
-        let columns: Vec<_> = RATIOS.into_iter().filter(|(of, to, _)| has(*of) && has(*to)).collect();
-        let mut header = self.header("Throughput");
-        header.extend(columns.iter().map(|(.., heading)| (*heading).to_owned()));
-        let rows = self.workloads.iter().map(|row| {
-            let scores = row
-                .cells
-                .iter()
-                .map(|cell| Some(format!("{} ±{:.0}%", grouped(cell.median?), spread(row.workload, cell)?)));
-            let ratios = columns.iter().map(|(of, to, _)| {
-                let found = row.ratios.iter().find(|ratio| (ratio.of, ratio.to) == (*of, *to))?;
-                Some(format!("{}x", rounded(found.ratio)))
-            });
-            (format!("{}, {}", row.title, row.workload.unit()), scores.chain(ratios).collect())
+        let mut header = vec!["Throughput".to_owned()];
+        header.extend(self.workloads.iter().map(|row| format!("{}, {}", row.title, row.workload.unit())));
+        let scores = self.system_rows(|workload, cell| {
+            Some(format!("{} ±{:.0}%", grouped(cell.median?), spread(workload, cell)?))
         });
-        write_table(f, header, rows)
+        let has = |system| self.systems.iter().any(|info| info.system == system);
+        let ratios = RATIOS.into_iter().filter(|(of, to, _)| has(*of) && has(*to)).map(|(of, to, label)| {
+            let ratio = |row: &Row| {
+                let found = row.ratios.iter().find(|ratio| (ratio.of, ratio.to) == (of, to))?;
+                Some(format!("{}x", rounded(found.ratio)))
+            };
+            (label.to_owned(), self.workloads.iter().map(ratio).collect())
+        });
+        write_table(f, header, scores.chain(ratios))
     }
 
-    /// Writes one row per workload and one column per system.
+    /// Writes one row per system and one column per workload.
     fn write_costs(
         &self,
         f: &mut fmt::Formatter<'_>,
         title: &str,
         cost: fn(&Cell) -> Option<String>,
     ) -> fmt::Result {
-        let rows =
-            self.workloads.iter().map(|row| (row.title.to_owned(), row.cells.iter().map(cost).collect()));
-        write_table(f, self.header(title), rows)
+        let mut header = vec![title.to_owned()];
+        header.extend(self.workloads.iter().map(|row| row.title.to_owned()));
+        write_table(f, header, self.system_rows(|_, cell| cost(cell)))
     }
 
     fn write_failovers(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -368,8 +392,8 @@ impl Report {
                 for failure in &cell.failures {
                     note(f, &format!("{about}: round FAILED: {failure}"))?;
                 }
-                if cell.system == System::Redis && row.workload == Workload::Handoffs {
-                    note(f, NO_WAIT_QUEUE)?;
+                if let Some(reason) = cell.skipped {
+                    note(f, &format!("{about}: skipped, because {reason}."))?;
                 }
             }
         }
@@ -400,7 +424,11 @@ impl Report {
             note(f, TRANSPORTS)?;
         }
         for info in &self.systems {
-            note(f, &format!("{} {}: {}.", info.system.title(), info.version, info.usage))?;
+            let SystemInfo { system, version, usage, warm_up_seconds } = info;
+            note(
+                f,
+                &format!("{} (server {version}, warm-up {warm_up_seconds} s): {usage}.", system.title()),
+            )?;
         }
         note(f, &format!("Lockstep and etcd have {} nodes each.", self.nodes))?;
         note(f, &format!("etcd's election timeout: {} ms.", self.etcd_election_ms))?;
@@ -488,7 +516,8 @@ mod tests {
             row.add(System::Etcd, Ok(measurement(etcd, 1.0)));
             row.add(System::Lockstep, Ok(measurement(lockstep, 0.5)));
         }
-        let info = |system| SystemInfo { system, version: "1.2.3".to_owned(), usage: "used" };
+        let info =
+            |system| SystemInfo { system, version: "1.2.3".to_owned(), usage: "used", warm_up_seconds: 1 };
         let machine = Machine {
             kernel: "6".to_owned(),
             cpus: 2,
@@ -515,10 +544,15 @@ mod tests {
     #[test]
     fn reports_medians_their_ratios_and_cpu_per_write() {
         let text = report(Workload::One, [(2_000, 9_000), (9_000, 5_000), (2_200, 4_400)]).to_string();
-        assert_eq!(values(&text, "1 client, pairs/s"), ["1,100 ±309%", "2,500 ±80%", "2.3x"]);
-        assert_eq!(values(&text, "1 client"), ["114 µs", "25 µs"], "a pair is two writes");
-        let (_, per_pair) = text.split_once("CPU per pair").expect(&text);
-        assert_eq!(values(per_pair, "1 client"), ["682 µs", "200 µs"]);
+        let column = |title: &str| {
+            let (_, table) = text.split_once(title).expect(&text);
+            ["etcd 1.2.3, 5 nodes", "Lockstep, 5 nodes, default"].map(|label| values(table, label)[0])
+        };
+        assert_eq!(values(&text, "Throughput"), ["1 client, pairs/s"]);
+        assert_eq!(column("Throughput"), ["1,100 ±309%", "2,500 ±80%"]);
+        assert_eq!(values(&text, "Default vs. etcd"), ["2.3x"]);
+        assert_eq!(column("CPU per write"), ["114 µs", "25 µs"], "a pair is two writes");
+        assert_eq!(column("CPU per pair"), ["682 µs", "200 µs"]);
         assert!(text.contains("0.25 + 0.50") && text.contains("one scheduler group"), "{text}");
     }
 

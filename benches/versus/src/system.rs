@@ -17,6 +17,9 @@ use lockstep_local::process::Process;
 use serde::Serialize;
 use tempfile::TempDir;
 
+use crate::library::{Language, Library};
+use crate::load::WARM_UP;
+
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between readiness probes.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -37,6 +40,28 @@ pub(crate) enum System {
     EtcdGo,
     /// Lockstep with its Go library, which uses the proxy
     Go,
+    /// etcd with aetcd
+    EtcdPython,
+    /// Lockstep with its Python library, on asyncio
+    Python,
+    /// etcd with the lock of npm's etcd3
+    EtcdNode,
+    /// etcd with npm's etcd3 and a shared lease
+    EtcdNodeLease,
+    /// Lockstep with its Node.js library, which uses the proxy
+    Node,
+    /// etcd with jetcd
+    EtcdJava,
+    /// Lockstep with its Java library, which uses the proxy
+    Java,
+}
+
+/// The executable that a system runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Server {
+    Etcd,
+    Redis,
+    Lockstep,
 }
 
 impl System {
@@ -49,16 +74,54 @@ impl System {
             System::Grpc => "Lockstep gRPC",
             System::EtcdGo => "etcd Go",
             System::Go => "Lockstep Go",
+            System::EtcdPython => "etcd Python",
+            System::Python => "Lockstep Python",
+            System::EtcdNode => "etcd Node.js",
+            System::EtcdNodeLease => "etcd Node.js with a shared lease",
+            System::Node => "Lockstep Node.js",
+            System::EtcdJava => "etcd Java",
+            System::Java => "Lockstep Java",
         }
     }
 
-    pub(crate) fn uses_go(self) -> bool {
-        matches!(self, System::EtcdGo | System::Go)
+    pub(crate) fn server(self) -> Server {
+        match self {
+            System::Etcd | System::EtcdGo | System::EtcdPython | System::EtcdJava => Server::Etcd,
+            System::EtcdNode | System::EtcdNodeLease => Server::Etcd,
+            System::Redis => Server::Redis,
+            System::Lockstep | System::Direct | System::Grpc => Server::Lockstep,
+            System::Go | System::Python | System::Node | System::Java => Server::Lockstep,
+        }
     }
 
-    /// Redis is not replicated, and the Go program measures only throughput.
+    /// Returns `None` if the clients are in Rust, and run in this process.
+    pub(crate) fn library(self) -> Option<Library> {
+        let (language, name) = match self {
+            System::Etcd | System::Redis | System::Lockstep | System::Direct | System::Grpc => return None,
+            System::EtcdGo => (Language::Go, "etcd"),
+            System::Go => (Language::Go, "lockstep"),
+            System::EtcdPython => (Language::Python, "etcd"),
+            System::Python => (Language::Python, "lockstep"),
+            System::EtcdNode => (Language::Node, "etcd"),
+            System::EtcdNodeLease => (Language::Node, "etcd-lease"),
+            System::Node => (Language::Node, "lockstep"),
+            System::EtcdJava => (Language::Java, "etcd"),
+            System::Java => (Language::Java, "lockstep"),
+        };
+        Some(Library { language, name })
+    }
+
+    pub(crate) fn language(self) -> Option<Language> {
+        self.library().map(|library| library.language)
+    }
+
+    pub(crate) fn warm_up(self, measured: Duration) -> Duration {
+        self.language().map_or(WARM_UP, |language| language.warm_up(measured))
+    }
+
+    /// Redis is not replicated, and the `pairs` programs measure only throughput.
     pub(crate) fn measures_failover(self) -> bool {
-        self != System::Redis && !self.uses_go()
+        self != System::Redis && self.library().is_none()
     }
 
     /// Describes the deployment and locking recipe.
@@ -93,6 +156,28 @@ impl System {
                  `concurrency.Mutex`"
             }
             System::Go => "`Client.Do` of the Go library, through one proxy, which counts as a server",
+            System::EtcdPython => {
+                "the lock of aetcd, connected to the leader, with an asyncio task per client. It creates a \
+                 lease for each attempt. It has no queue, so every waiter tries again after a release"
+            }
+            System::Python => {
+                "`AsyncClient.lock`, with an asyncio task per client. The instances connect to the members \
+                 in turn, starting with a follower"
+            }
+            System::EtcdNode => {
+                "the lock of npm's etcd3, connected to the leader. It creates and revokes a lease for each pair"
+            }
+            System::EtcdNodeLease => {
+                "npm's etcd3, connected to the leader, with one lease per instance. A pair is a transaction \
+                 and a delete"
+            }
+            System::Node => "`Client.withLock`, through one proxy, which counts as a server",
+            System::EtcdJava => {
+                "jetcd, connected to the leader. Each thread has a lease, and calls the lock service"
+            }
+            System::Java => {
+                "`LockstepClient.lock`, with a thread per client, through one proxy, which counts as a server"
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! End-to-end tests against real servers. Requires `etcd`, `redis-server` and `go` on the PATH.
+//! End-to-end tests against real servers. Requires the programs that `.ci/setup versus` installs.
 //!
 //! `LOCKSTEP_BINARY` selects a server that has `lockstep-loadgen` beside it. Otherwise both are built.
 
@@ -12,6 +12,8 @@ use serde_json::Value;
 
 /// Long enough to build `lockstep` first.
 const RUN_TIMEOUT: Duration = Duration::from_secs(1_800);
+/// Only one test may run these systems, because concurrent builds of their programs would collide.
+const PYTHON_NODE_JAVA: &str = "etcd-python,python,etcd-node,etcd-node-lease,node,etcd-java,java";
 
 fn versus(data: &Path, options: &[&str]) -> Process {
     let mut command = Command::new(env!("CARGO_BIN_EXE_versus"));
@@ -56,8 +58,10 @@ fn cells(table: &Value) -> Vec<&Value> {
 }
 
 #[test]
-fn measures_throughput_and_cpu_of_all_systems() {
-    let report = report("--seconds 1 --rounds 1 --failovers 0 --only shared,handoffs,keep-alives");
+fn measures_throughput_and_cpu_of_rust_and_go_clients() {
+    let report = report(&format!(
+        "--seconds 1 --rounds 1 --failovers 0 --only shared,handoffs,keep-alives --without {PYTHON_NODE_JAVA}"
+    ));
     let without_redis = [true, false, true, true, true, true, true];
     let without_go = [true, true, true, true, true, false, false];
     let expected = [[true; 7], without_redis, without_go].concat();
@@ -69,11 +73,32 @@ fn measures_throughput_and_cpu_of_all_systems() {
 }
 
 #[test]
-fn measures_go_libraries_on_one_client_with_mutual_tls() {
+fn measures_python_node_and_java_libraries_against_their_peers() {
     let report = report(
-        "--nodes 3 --seconds 1 --rounds 1 --failovers 0 --without etcd,lockstep,direct,grpc \
-         --only shared,shared-tls",
+        "--nodes 3 --seconds 2 --rounds 1 --failovers 0 --only shared,handoffs \
+         --without etcd,redis,lockstep,direct,grpc,etcd-go,go",
     );
+    let rows = &report["workloads"];
+    let peers = |row: &Value| -> Vec<Value> {
+        row["ratios"].as_array().expect("ratios").iter().map(|ratio| ratio["to"].clone()).collect()
+    };
+    assert_eq!(peers(&rows[0]), ["etcd-python", "etcd-node", "etcd-node-lease", "etcd-java"], "{report:#}");
+    assert_eq!(peers(&rows[1]), ["etcd-python", "etcd-java"], "{report:#}");
+    let (skipped, measured): (Vec<_>, Vec<_>) =
+        cells(rows).into_iter().partition(|cell| cell["skipped"].is_string());
+    let skipped: Vec<&Value> = skipped.iter().map(|cell| &cell["system"]).collect();
+    assert_eq!(skipped, ["etcd-node", "etcd-node-lease"], "{report:#}");
+    for cell in measured {
+        assert!(cell["client_cpus"].as_f64() > Some(0.0) && cell["rounds"][0]["errors"] == 0, "{report:#}");
+    }
+}
+
+#[test]
+fn measures_go_libraries_on_one_client_with_mutual_tls() {
+    let report = report(&format!(
+        "--nodes 3 --seconds 1 --rounds 1 --failovers 0 --only shared,shared-tls \
+         --without etcd,lockstep,direct,grpc,{PYTHON_NODE_JAVA}"
+    ));
     let rows = &report["workloads"];
     assert!(rows[0]["connections"] == 10 && rows[0]["mutual_tls"] == false, "{report:#}");
     assert!(rows[1]["connections"] == 1 && rows[1]["mutual_tls"] == true, "{report:#}");
@@ -136,10 +161,8 @@ fn small_fleet_is_measured_in_every_setup() {
 #[test]
 fn interrupt_stops_servers_and_removes_files() {
     let data = directory();
-    let mut process = versus(
-        data.path(),
-        &["--without", "etcd,redis,direct,grpc,etcd-go,go", "--only", "one", "--seconds", "60"],
-    );
+    let others = format!("etcd,redis,direct,grpc,etcd-go,go,{PYTHON_NODE_JAVA}");
+    let mut process = versus(data.path(), &["--without", &others, "--only", "one", "--seconds", "60"]);
     wait_until("all servers run", RUN_TIMEOUT, || (processes_at(data.path()) > 5).then_some(()));
     process.signal(Signal::INT);
     let status = process.wait(lockstep_local::WAIT_TIMEOUT).expect("versus exits");

@@ -1,7 +1,6 @@
 // Command pairs acquires and releases locks in a closed loop with etcd's or Lockstep's Go library, for `versus`.
 //
-// It reads one lock name per argument, and runs a goroutine for each. Once all have started, it prints "ready".
-// It then answers every SIGUSR1 with one line of JSON that has its totals, until it is killed or its lifetime ends.
+// It runs a goroutine for each lock name. ../../src/library.rs describes its arguments and its output.
 package main
 
 import (
@@ -12,9 +11,8 @@ import (
 	"fmt"
 	"log"
 	"os"
-	"os/signal"
+	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
@@ -23,16 +21,12 @@ import (
 	"versus/internal/mtls"
 )
 
-const retryDelay = 100 * time.Millisecond
-
-var (
-	library  = flag.String("library", "", "etcd or lockstep")
-	endpoint = flag.String("endpoint", "", "the address of an etcd member or of a Lockstep proxy")
-	clients  = flag.Int("clients", 1, "the number of library clients that the goroutines share")
-	useTLS   = flag.Bool("tls", false, "use mutual TLS, with -ca, -cert and -key")
-	ttl      = flag.Duration("ttl", 30*time.Second, "the TTL of sessions")
-	lifetime = flag.Duration("lifetime", time.Minute, "the time after which this program exits")
+const (
+	retryDelay     = 100 * time.Millisecond
+	reportInterval = 100 * time.Millisecond
 )
+
+var useTLS = flag.Bool("tls", false, "use mutual TLS, with -ca, -cert and -key")
 
 // A pair acquires one lock, waiting if necessary, and releases it.
 type pair func(context.Context) error
@@ -40,8 +34,8 @@ type pair func(context.Context) error
 // A client prepares the pair for a lock.
 type client func(name string) (pair, error)
 
-func connectEtcd(config *tls.Config) (client, error) {
-	api, err := etcd.New(etcd.Config{Endpoints: []string{*endpoint}, TLS: config})
+func connectEtcd(endpoint string, ttl time.Duration, config *tls.Config) (client, error) {
+	api, err := etcd.New(etcd.Config{Endpoints: []string{endpoint}, TLS: config})
 	if err != nil {
 		return nil, err
 	}
@@ -61,8 +55,8 @@ func connectEtcd(config *tls.Config) (client, error) {
 	}, nil
 }
 
-func connectLockstep(config *tls.Config) (client, error) {
-	api, err := lockstep.New(lockstep.Config{Proxies: []string{*endpoint}, TTL: *ttl, TLS: config, IgnoreEnvironment: true})
+func connectLockstep(endpoint string, ttl time.Duration, config *tls.Config) (client, error) {
+	api, err := lockstep.New(lockstep.Config{Proxies: []string{endpoint}, TTL: ttl, TLS: config, IgnoreEnvironment: true})
 	if err != nil {
 		return nil, err
 	}
@@ -105,25 +99,28 @@ func loadTLS() (*tls.Config, error) {
 	return mtls.Load()
 }
 
-func preparePairs() ([]pair, error) {
-	connect := map[string]func(*tls.Config) (client, error){"etcd": connectEtcd, "lockstep": connectLockstep}[*library]
-	if connect == nil || *clients < 1 {
-		return nil, fmt.Errorf("-library must be etcd or lockstep, and -clients at least 1")
+func preparePairs(library string, endpoints []string, ttl time.Duration, names []string) ([]pair, error) {
+	connect := map[string]func(string, time.Duration, *tls.Config) (client, error){
+		"etcd":     connectEtcd,
+		"lockstep": connectLockstep,
+	}[library]
+	if connect == nil {
+		return nil, fmt.Errorf("the library must be etcd or lockstep")
 	}
 	config, err := loadTLS()
 	if err != nil {
 		return nil, err
 	}
 	var shared []client
-	for range *clients {
-		connected, err := connect(config)
+	for _, endpoint := range endpoints {
+		connected, err := connect(endpoint, ttl, config)
 		if err != nil {
 			return nil, err
 		}
 		shared = append(shared, connected)
 	}
 	var pairs []pair
-	for index, name := range flag.Args() {
+	for index, name := range names {
 		prepared, err := shared[index%len(shared)](name)
 		if err != nil {
 			return nil, err
@@ -135,10 +132,11 @@ func preparePairs() ([]pair, error) {
 
 func main() {
 	flag.Parse()
-	time.AfterFunc(*lifetime, func() { log.Fatal("the lifetime has ended") })
-	requests := make(chan os.Signal, 1)
-	signal.Notify(requests, syscall.SIGUSR1)
-	pairs, err := preparePairs()
+	ttl, err := time.ParseDuration(flag.Arg(2) + "s")
+	if err != nil {
+		log.Fatal(err)
+	}
+	pairs, err := preparePairs(flag.Arg(0), strings.Split(flag.Arg(1), ","), ttl, flag.Args()[3:])
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -154,8 +152,7 @@ func main() {
 			}
 		}()
 	}
-	fmt.Println("ready")
-	for range requests {
+	for range time.Tick(reportInterval) {
 		if err := counted.print(); err != nil {
 			log.Fatal(err)
 		}

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use super::{DELAY, Options, Outcome, TTL, WINDOW};
-use crate::go::CERTIFICATE_FLAGS;
+use crate::library::CERTIFICATE_FLAGS;
 use crate::system::etcd::{ELECTION_MS_DEFAULT, Etcd, Tls, issue_certificates};
 
 /// As many as the load generator starts for Lockstep.

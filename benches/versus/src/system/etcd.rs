@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{System, directory, wait_until_ready};
 use crate::failover::Replicated;
-use crate::go;
+use crate::library;
 use crate::load::{self, KeepAliveTimer};
 use crate::workload::{TTL, Work, Workload};
 
@@ -214,9 +214,7 @@ impl Endpoints {
     }
 }
 
-impl go::Target for Etcd {
-    const LIBRARY: &str = "etcd";
-
+impl library::Target for Etcd {
     fn endpoint(&self) -> String {
         let urls = if self.certs.is_some() { &self.tls_urls } else { &self.urls };
         urls[self.leader].clone()

@@ -19,7 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::lockstep::Lockstep;
 use crate::failover::Replicated;
-use crate::go;
+use crate::library;
 use crate::load::{self, Client as _, Connection as _, KeepAliveTimer, Servers as _};
 use crate::workload::{KEEP_ALIVE_INTERVAL, NAMESPACE, TTL, Work, Workload};
 
@@ -47,16 +47,13 @@ impl Grpc {
     }
 }
 
-impl go::Target for Grpc {
-    const LIBRARY: &str = "lockstep";
-
+impl library::Target for Grpc {
     fn endpoint(&self) -> String {
         self.address.to_string()
     }
 
     fn certs(&self) -> Option<PathBuf> {
-        let cluster = &self.nodes.cluster;
-        cluster.tls.is_some().then(|| cluster.tls_file(""))
+        self.nodes.certs()
     }
 }
 

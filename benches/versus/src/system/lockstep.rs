@@ -1,6 +1,6 @@
 //! Lockstep: `lockstep serve` processes, used through the public client API.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use lockstep_wire::{CellId, cell_of};
 
 use super::{System, directory};
 use crate::failover::Replicated;
+use crate::library::Target;
 use crate::load::{self, Client as _, Connection as _, Servers as _};
 use crate::workload::{KEEP_ALIVE_INTERVAL, NAMESPACE, TTL, Work, Workload};
 
@@ -78,6 +79,17 @@ impl Lockstep {
     }
 }
 
+impl Target for Lockstep {
+    fn endpoint(&self) -> String {
+        let members = self.cluster.endpoints();
+        members[self.next_member.fetch_add(1, Ordering::Relaxed) % members.len()].to_string()
+    }
+
+    fn certs(&self) -> Option<PathBuf> {
+        self.cluster.tls.is_some().then(|| self.cluster.tls_file(""))
+    }
+}
+
 impl load::Servers for Lockstep {
     type Connection = Connection;
 
@@ -86,9 +98,7 @@ impl load::Servers for Lockstep {
     }
 
     async fn connect(&self) -> anyhow::Result<Connection> {
-        let members = self.cluster.endpoints();
-        let member = members[self.next_member.fetch_add(1, Ordering::Relaxed) % members.len()];
-        let mut config = Config::new([member.to_string()]);
+        let mut config = Config::new([self.endpoint()]);
         config.prefer_leader = self.prefer_leader;
         Ok(Connection(Api::connect(config).await?))
     }
