@@ -2,8 +2,8 @@
 //!
 //! Every such program is run as `pairs LIBRARY ENDPOINTS TTL_SECONDS NAME...`. It creates an instance of the
 //! library for each of the comma-separated endpoints, and a caller for each lock name. The callers take the
-//! instances in turn. Once all have started, it prints its [`Totals`] as a line of JSON every 100 ms, until it
-//! is killed or its output is closed.
+//! instances in turn. Once all have started, it prints its [`Totals`] as a line of JSON every 100 ms, until
+//! it is killed or its output is closed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

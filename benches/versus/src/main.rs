@@ -246,7 +246,7 @@ fn build_pairs(loads: &[(Workload, System)]) -> anyhow::Result<HashMap<Language,
     let build = |language: Language| {
         let name = language.name();
         let path = program::build_pairs(language).with_context(|| {
-            format!("cannot measure the {name} libraries (`.ci/setup versus` installs their tools, and --without skips them)")
+            format!("cannot measure the {name} libraries (run `.ci/setup versus`, or use --without)")
         })?;
         Ok((language, path))
     };

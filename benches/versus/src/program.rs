@@ -25,8 +25,9 @@ pub(crate) fn find(system: System, given: Option<&Path>) -> anyhow::Result<Progr
     let path = match (system.server(), given) {
         (_, Some(given)) => given.to_owned(),
         (Server::Etcd, None) => on_path("etcd").context(
-            "`etcd` not found on the PATH: install it (Debian: apt-get install etcd-server), pass --etcd PATH, \
-             or skip it with --without etcd,etcd-go,etcd-python,etcd-node,etcd-node-lease,etcd-java",
+            "`etcd` not found on the PATH: install it (Debian: apt-get install etcd-server), pass \
+             --etcd PATH, or skip it with --without \
+             etcd,etcd-go,etcd-python,etcd-node,etcd-node-lease,etcd-java",
         )?,
         (Server::Redis, None) => on_path("redis-server").context(
             "`redis-server` not found on the PATH: install it (Debian: apt-get install redis-server), \

@@ -14,9 +14,9 @@ use crate::load::Measurement;
 use crate::system::System;
 use crate::workload::{Work, Workload};
 
-const TRANSPORTS: &str = "Columns marked \"mutual TLS\" use it on every link, also between the servers, with the \
-    same kind of certificates for both systems and X25519 for their clients. All other columns use plaintext on \
-    every link.";
+const TRANSPORTS: &str = "Columns marked \"mutual TLS\" use it on every link, also between the servers, with \
+    the same kind of certificates for both systems and X25519 for their clients. All other columns use \
+    plaintext on every link.";
 /// The ratios to report, with their labels.
 const RATIOS: [(System, System, &str); 8] = [
     (System::Lockstep, System::Etcd, "Default vs. etcd"),

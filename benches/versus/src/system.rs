@@ -165,7 +165,7 @@ impl System {
                  in turn, starting with a follower"
             }
             System::EtcdNode => {
-                "the lock of npm's etcd3, connected to the leader. It creates and revokes a lease for each pair"
+                "the lock of npm's etcd3, connected to the leader. Each pair creates and revokes a lease"
             }
             System::EtcdNodeLease => {
                 "npm's etcd3, connected to the leader, with one lease per instance. A pair is a transaction \
