@@ -29,7 +29,7 @@ from ._errors import (
     UnavailableError,
 )
 from ._exit import after_exit_handlers
-from ._listener import Listener, listeners
+from ._listener import Listener, add_listener
 from ._log import log
 from ._loss import LossTimer
 from ._scope import Scoped
@@ -43,6 +43,7 @@ StrPath: TypeAlias = str | os.PathLike[str]
 RELEASE_TIMEOUT = 2.0
 # How long work may take to return when the process exits, or its worker is cancelled.
 STOP_TIMEOUT = 2.0
+NO_TIME = timedelta()
 _UNCONFIRMED = (WaitTimeoutError, UnavailableError, OutcomeUnknownError)
 _NO_ENDPOINTS = 'no endpoints; pass some such as "db1:7400,db2:7400", or set LOCKSTEP_ENDPOINTS'
 
@@ -61,6 +62,9 @@ clients: weakref.WeakSet["BaseClient"] = weakref.WeakSet()
 
 
 def duration(value: Duration, name: str) -> timedelta:
+    # Every lock converts several defaults.
+    if value is NO_TIME:
+        return NO_TIME
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if not isinstance(value, int | float):
@@ -133,7 +137,8 @@ class Settings:
     directory: str | None = None
 
 
-@dataclass(frozen=True)
+# Not frozen, which would make every lock slower to create.
+@dataclass(slots=True)
 class Request:
     permits: int | None
     wait: timedelta | None
@@ -249,7 +254,7 @@ class BaseClient:
             return None
         client = _native.Client(self._settings, self._listener is not None)
         if self._listener is not None:
-            listeners[client] = self._listener
+            add_listener(client, self._listener)
         _native_clients.add(client)
         return client
 
@@ -317,9 +322,9 @@ class BaseLock(Scoped):
             permits=permits,
             wait=None if timeout is None else timedelta(seconds=timeout),
             value=encode(options.get("value", b"")),
-            lock_delay=duration(options.get("lock_delay", 0), "lock_delay"),
-            max_hold=duration(options.get("max_hold", 0), "max_hold"),
-            min_hold=duration(options.get("min_hold", 0), "min_hold"),
+            lock_delay=duration(options.get("lock_delay", NO_TIME), "lock_delay"),
+            max_hold=duration(options.get("max_hold", NO_TIME), "max_hold"),
+            min_hold=duration(options.get("min_hold", NO_TIME), "min_hold"),
             reentrant=options.get("reentrant"),
         )
         self._scope = _native.Scope()
@@ -532,21 +537,31 @@ class BaseHold(Scoped):
             self._loss_timer.cancel()
         self._client._forget(self._hold)
 
-    @contextlib.contextmanager
-    def _releasing(self) -> Iterator["_native.Task[object]"]:
-        task = self._hold.release()
-        self._was_lost |= not self._is_released and not self.held
+    def _releasing(self) -> "_Releasing":
+        return _Releasing(self)
+
+
+class _Releasing:
+    """Provides the task that releases a hold. Every block ends here, and a generator would be slower."""
+
+    def __init__(self, hold: BaseHold) -> None:
+        self._hold = hold
+
+    def __enter__(self) -> "_native.Task[object]":
+        hold = self._hold
+        task = hold._hold.release()
+        hold._was_lost |= not hold._is_released and not hold.held
+        return task
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        hold = self._hold
         try:
-            yield task
-        except LockLostError:
-            self._was_lost = True
-            raise
-        except _UNCONFIRMED:
-            if self._was_lost:
-                raise self._lost_error() from None
-            raise
+            if isinstance(error, LockLostError):
+                hold._was_lost = True
+            elif hold._was_lost and isinstance(error, _UNCONFIRMED):
+                raise hold._lost_error() from None
         finally:
-            self._release_in_background()
+            hold._release_in_background()
 
 
 class BaseLease(Scoped):

@@ -2,9 +2,8 @@
 
 import asyncio
 
-from ._base import BaseHold
-from ._native import Task
-from ._wait import checkpoint, wait
+from ._base import NO_TIME, BaseHold
+from ._wait import Monitor, checkpoint
 
 _REPEAT_SECONDS = 0.25
 # More than the iterations of the event loop that one `wait_for` takes.
@@ -18,11 +17,12 @@ class Canceller:
     """
 
     def __init__(self, hold: BaseHold, task: "asyncio.Task[object]") -> None:
-        self._hold = hold
+        # The hold refers to this object, and a cycle would leave both to the garbage collector.
+        self._hold = hold._hold
         self._task = task
         self._earlier_count = task.cancelling()
         self._count = 0
-        self._monitor = asyncio.create_task(self._run(hold._ending(0)))
+        self._monitor: Monitor | asyncio.Task[None] = Monitor(hold._ending(NO_TIME), self._cancel)
 
     def close(self) -> bool:
         """Withdraw the cancellations. Return whether there were any, and none from another source."""
@@ -31,15 +31,16 @@ class Canceller:
             self._task.uncancel()
         return self._count > 0 and self._task.cancelling() <= self._earlier_count
 
-    async def _run(self, loss: Task[object]) -> None:
-        await wait(loss)
-        while True:
-            # Our timer fires together with the work's, so each attempt would be swallowed at the same step.
-            for _ in range(self._count % _PHASES):
-                await asyncio.sleep(0)
-            if self._hold._is_released or not self._task.cancel():
-                return
+    def _cancel(self) -> None:
+        if not self._hold.is_released() and self._task.cancel():
             self._count += 1
-            await asyncio.sleep(_REPEAT_SECONDS)
-            # A stuck block may make no call that would log the warning about its lock.
-            checkpoint()
+            self._monitor = asyncio.create_task(self._cancel_later())
+
+    async def _cancel_later(self) -> None:
+        await asyncio.sleep(_REPEAT_SECONDS)
+        # A stuck block may make no call that would log the warning about its lock.
+        checkpoint()
+        # Our timer fires together with the work's, so each attempt would be swallowed at the same step.
+        for _ in range(self._count % _PHASES):
+            await asyncio.sleep(0)
+        self._cancel()

@@ -28,15 +28,25 @@ class Listener:
         """An attempt failed and will be repeated. `operation` is `connect`, `request` or `acquire`."""
 
 
-listeners: weakref.WeakKeyDictionary[_native.Client, Listener] = weakref.WeakKeyDictionary()
+_listeners: weakref.WeakKeyDictionary[_native.Client, Listener] = weakref.WeakKeyDictionary()
+# Every call delivers events several times, and even an empty weak dictionary is slow.
+_has_had_listener = False
+
+
+def add_listener(client: _native.Client, listener: Listener) -> None:
+    global _has_had_listener
+    _has_had_listener = True
+    _listeners[client] = listener
 
 
 def deliver_events() -> None:
+    if not _has_had_listener:
+        return
     # Unlike iteration, `keyrefs` tolerates other threads that add clients.
-    for reference in listeners.keyrefs():
+    for reference in _listeners.keyrefs():
         if client := reference():
             for method, *arguments in client.take_events():
                 try:
-                    getattr(listeners[client], method)(*arguments)
+                    getattr(_listeners[client], method)(*arguments)
                 except Exception as error:
                     log(logging.ERROR, "the listener's %s failed", method, error=error)

@@ -8,7 +8,6 @@ the lock's wait queue.
 import asyncio
 import contextlib
 import errno
-import inspect
 import itertools
 import math
 import os
@@ -16,6 +15,7 @@ import queue
 import select
 import threading
 import time
+import types
 import weakref
 from collections.abc import Callable, Iterator
 from typing import TypeVar, cast
@@ -120,17 +120,18 @@ class ThreadDispatcher:
         self._callbacks[key] = poll
         poll()
 
-    @contextlib.contextmanager
-    def sleeper(self, key: int) -> Iterator[Callable[[float], None]]:
+    def sleeper(self, key: int) -> contextlib.AbstractContextManager[Callable[[float], None]]:
         """Provide a function that sleeps until `key` is woken, or at most the given seconds."""
+        if threading.get_ident() == self._reader:
+            return contextlib.nullcontext(self._read)
+        return self._follower(key)
 
+    @contextlib.contextmanager
+    def _follower(self, key: int) -> Iterator[Callable[[float], None]]:
         def sleep(seconds: float) -> None:
             with contextlib.suppress(queue.Empty):
                 woken.get(timeout=seconds)
 
-        if threading.get_ident() == self._reader:
-            yield self._read
-            return
         woken: queue.Queue[None] = queue.Queue()
         self._callbacks[key] = lambda: woken.put(None)
         try:
@@ -184,7 +185,7 @@ class _GreenletDispatcher(ThreadDispatcher):
 
 def _is_patched(function: object) -> bool:
     """Whether gevent or eventlet has replaced this built-in function."""
-    return not inspect.isbuiltin(function)
+    return not isinstance(function, types.BuiltinFunctionType)
 
 
 def _dispatcher_for_call() -> ThreadDispatcher:
@@ -231,26 +232,63 @@ def _wait_readable(descriptor: int, seconds: float) -> None:
 
 
 async def wait(task: Task[T], timeout: float | None = None) -> T:
-    """The asyncio version of `block`."""
+    """The asyncio version of `block`. It avoids `asyncio.timeout`, which is slow."""
+    is_overdue = False
 
     async def poll_until_ready() -> T:
-        loop, key = asyncio.get_running_loop(), next(_keys)
-        dispatcher = _dispatchers.get(id(loop)) or _Dispatcher(loop)
         while (ready := task.poll(dispatcher.wakeups, key)) is None:
             checkpoint()
+            if is_overdue:
+                raise WaitTimeoutError
             await dispatcher.sleep(key)
         return cast(T, build(ready[0]))
 
-    limit = asyncio.timeout(timeout)
+    def expire() -> None:
+        nonlocal is_overdue
+        is_overdue = True
+        dispatcher.wake(key)
+
     try:
-        async with limit:
+        dispatcher = _loop_dispatcher()
+        key = next(_keys)
+        timer = None if timeout is None else dispatcher.loop.call_later(timeout, expire)
+        try:
             return await poll_until_ready()
-    except TimeoutError:
-        if limit.expired():
-            raise WaitTimeoutError from None
-        raise
+        finally:
+            dispatcher.forget(key)
+            if timer:
+                timer.cancel()
     finally:
         task.cancel()
+        checkpoint()
+
+
+class Monitor:
+    """Calls back when a task that cannot fail is done. This costs much less than `wait` in an asyncio task.
+
+    Until then, the event loop keeps the callback alive.
+    """
+
+    def __init__(self, task: Task[object], callback: Callable[[], None]) -> None:
+        self._task = task
+        self._callback: Callable[[], None] | None = callback
+        self._dispatcher = _loop_dispatcher()
+        self._key = next(_keys)
+        self._dispatcher.loop.call_soon(self._poll)
+
+    def cancel(self) -> None:
+        self._callback = None
+        self._task.cancel()
+        self._dispatcher.forget(self._key)
+
+    def _poll(self, _: object = None) -> None:
+        if not (callback := self._callback):
+            return
+        if self._task.poll(self._dispatcher.wakeups, self._key):
+            self.cancel()
+            callback()
+        else:
+            self._dispatcher.sleep(self._key).add_done_callback(self._poll)
         checkpoint()
 
 
@@ -259,30 +297,39 @@ class _Dispatcher:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.wakeups = Wakeups()
-        self._loop = loop
+        self.loop = loop
         self._sleepers: dict[int, asyncio.Future[None]] = {}
         self._log_timer: asyncio.TimerHandle | None = None
-        loop.add_reader(self.wakeups.fileno(), self._wake)
+        loop.add_reader(self.wakeups.fileno(), self._read)
         _dispatchers[id(loop)] = self
 
-    async def sleep(self, key: int) -> None:
-        self._sleepers[key] = future = self._loop.create_future()
-        try:
-            if not self._log_timer:
-                self._log()
-            await future
-        finally:
-            del self._sleepers[key]
+    def sleep(self, key: int) -> asyncio.Future[None]:
+        """Return a future that is done when `key` is woken. The caller must `forget` the key in the end."""
+        self._sleepers[key] = future = self.loop.create_future()
+        if not self._log_timer:
+            self._log()
+        return future
+
+    def wake(self, key: int) -> None:
+        if (future := self._sleepers.get(key)) and not future.done():
+            future.set_result(None)
+
+    def forget(self, key: int) -> None:
+        self._sleepers.pop(key, None)
 
     def _log(self) -> None:
         """Emit the client's warnings for as long as a task is waiting."""
-        self._log_timer = self._loop.call_later(POLL_SECONDS_MAX, self._log) if self._sleepers else None
+        self._log_timer = self.loop.call_later(POLL_SECONDS_MAX, self._log) if self._sleepers else None
         checkpoint()
 
-    def _wake(self) -> None:
+    def _read(self) -> None:
         for key in self.wakeups.take():
-            if (future := self._sleepers.get(key)) and not future.done():
-                future.set_result(None)
+            self.wake(key)
+
+
+def _loop_dispatcher() -> _Dispatcher:
+    loop = asyncio.get_running_loop()
+    return _dispatchers.get(id(loop)) or _Dispatcher(loop)
 
 
 def _forget_parent() -> None:
