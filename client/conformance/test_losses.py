@@ -8,6 +8,7 @@ import pytest
 from cluster import NODES, paused, wait_until
 from driver import HTTP, LANGUAGES, NATIVE, libraries, only
 from test_closing import close, fences
+from test_failover import await_connection
 from test_handover import ELECTION_ENDED, await_term, campaign
 from test_locks import LONG_TTL
 from test_situations import ABANDONED_AFTER, DEFAULT_TTL, SLACK, warnings
@@ -74,7 +75,10 @@ def test_loss_starts_no_lock_delay_for_a_lock_that_was_released_in_time(cluster,
         worker.send("release a")
         worker.expect("b", "lost")
     cluster.await_unused(name)
-    start().acquire("rival", name, wait=5000)
+    rival = start()
+    # On a busy machine, a new JVM's first handshake can use up the whole wait.
+    await_connection(rival, name)
+    rival.acquire("rival", name, wait=5000)
 
 
 @libraries
