@@ -54,8 +54,8 @@ pub(crate) fn init(level: &str, format: LogFormat) -> FlushGuard {
     FlushGuard(writer)
 }
 
-/// Parses directives such as `warn,audit=info`, or uses `level` if there are none. Returns `None` if one is
-/// invalid.
+/// Parses directives such as `warn,audit=info`. Unless one is a bare level, the targets that they omit have
+/// `level`. Returns `None` if one is invalid.
 fn parse_filter(directives: &str, level: LevelFilter) -> Option<Targets> {
     // `Targets` would read an empty directive as the level `error`.
     let directives: Vec<&str> = directives.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
@@ -70,7 +70,9 @@ fn parse_filter(directives: &str, level: LevelFilter) -> Option<Targets> {
     if !directives.iter().all(is_valid) {
         return None;
     }
-    directives.join(",").parse().ok()
+    let targets: Targets = directives.join(",").parse().ok()?;
+    let default = targets.default_level().unwrap_or(level);
+    Some(targets.with_default(default))
 }
 
 fn is_level(text: &str) -> bool {
@@ -78,7 +80,7 @@ fn is_level(text: &str) -> bool {
 }
 
 fn is_module_path(text: &str) -> bool {
-    text.split("::").all(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'))
+    text.split("::").all(|name| name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_')))
 }
 
 enum Item {

@@ -72,17 +72,29 @@ fn node_keeps_serving_with_unwritable_stderr() {
     }
 }
 
+/// Returns a node's log, once it has logged its start at the level `info`.
+fn startup_log(filter: &str) -> String {
+    let cluster = Cluster::format(1, SINGLE_CELL, "");
+    let cli = Cli::of(&cluster).with_env("LOCKSTEP_LOG", filter);
+    let mut command = cli.command(PROGRAM);
+    command.args(["serve", "--config", "node-1.toml"]);
+    let log = std::fs::File::create(cli.path("log")).expect("create file");
+    let _node = Process::spawn_with_stderr(log.into(), command);
+    wait_until("the node logs its start", WAIT_TIMEOUT, || cli.read("log").find("serving"));
+    cli.read("log")
+}
+
 #[test]
 fn invalid_log_filter_gives_a_warning_and_the_default_level() {
-    for filter in ["warning", "info audit=info", "info;audit=info", "info:audit=info", "lockstep-node=debug"]
-    {
-        let cluster = Cluster::format(1, SINGLE_CELL, "");
-        let cli = Cli::of(&cluster).with_env("LOCKSTEP_LOG", filter);
-        let mut command = cli.command(PROGRAM);
-        command.args(["serve", "--config", "node-1.toml"]);
-        let log = std::fs::File::create(cli.path("log")).expect("create file");
-        let _node = Process::spawn_with_stderr(log.into(), command);
-        wait_until("the node logs its start", WAIT_TIMEOUT, || cli.read("log").find("serving"));
-        assert!(cli.read("log").contains("WARN ignoring LOCKSTEP_LOG"), "{filter}: {}", cli.read("log"));
+    let lists = ["info audit=info", "info;audit=info", "info:audit=info", "warn,Audit=info"];
+    for filter in ["warning", "lockstep-node=debug"].into_iter().chain(lists) {
+        let log = startup_log(filter);
+        assert!(log.contains("WARN ignoring LOCKSTEP_LOG"), "{filter}: {log}");
     }
+}
+
+#[test]
+fn log_filter_leaves_other_targets_at_the_default_level() {
+    let log = startup_log("lockstep_proxy=debug");
+    assert!(!log.contains("LOCKSTEP_LOG"), "{log}");
 }
