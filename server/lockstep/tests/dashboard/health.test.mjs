@@ -65,6 +65,25 @@ test('stopped nodes are shown as down, with the next step', OPTIONS, async (t) =
   }
 });
 
+test('several tabs all show the diagnosis of a frozen quorum', OPTIONS, async (t) => {
+  const cluster = new Cluster(t);
+  const nodes = await cluster.serve(1, () => '');
+  await cluster.init();
+  const url = `http://${nodes[0].http}`;
+  const first = await open(t, url);
+  const tabs = [first, ...(await Promise.all([1, 2, 3].map(() => first.context().newPage())))];
+  for (const node of nodes.slice(1)) node.process.kill('SIGSTOP');
+  await shows(first, '#health', 'no leader');
+  await Promise.all(tabs.slice(1).map((tab) => tab.goto(url)));
+  await Promise.all(tabs.map(async (tab) => {
+    for (let refresh = 0; refresh < 4; refresh++) {
+      await tab.waitForResponse(/api\/overview/);
+      assert.doesNotMatch(await tab.innerText('main'), /Disconnected/);
+    }
+    await shows(tab, '#health', 'no leader');
+  }));
+});
+
 for (const [survivor, priority] of [['leader', 9], ['follower', 1]]) {
   test(`frozen nodes are shown as down by the former ${survivor}`, OPTIONS, async (t) => {
     const cluster = new Cluster(t);

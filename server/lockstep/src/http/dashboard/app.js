@@ -26,6 +26,8 @@ async function get(path, parameters) {
   const token = sessionStorage.getItem(TOKEN);
   const response = await fetch(`api/${path}?${new URLSearchParams(parameters)}`, {
     headers: token ? { authorization: `Bearer ${token}` } : {},
+    // Otherwise Chromium sends the identical requests of several tabs one at a time, and slow ones time out.
+    cache: 'no-store',
     signal: AbortSignal.timeout(TIMEOUT_MS),
   });
   const body = await response.json();
