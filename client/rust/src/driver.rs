@@ -3,6 +3,7 @@
 //! Local deadlines are published before any event that depends on them is delivered. Dropping the last handle
 //! waits briefly until pending releases have been written to the socket.
 
+mod batching;
 mod ending;
 pub(crate) mod exit;
 pub(crate) mod handle;
@@ -28,6 +29,7 @@ use lockstep_wire::reply::EndReason;
 use tokio::sync::mpsc;
 use tracing::field::{debug, display};
 
+use crate::driver::batching::Batching;
 use crate::driver::handle::{Command, Granted, Handle, HandleInner, OpenSession, Spare};
 use crate::driver::kept::Kept;
 use crate::driver::lost::Lost;
@@ -167,6 +169,7 @@ impl Driver {
         let mut ends_at = None;
         let mut sleep = Box::pin(tokio::time::sleep(IDLE_MAX));
         let mut sleeps_until = Time::NEVER;
+        let mut batching = Batching::new();
         loop {
             // Guards keep this driver running, and the application may keep them long after the close.
             if self.is_closed {
@@ -194,8 +197,9 @@ impl Driver {
                 sleep.as_mut().reset(tokio::time::Instant::now() + length);
             }
             tokio::select! {
-                command = self.inbox.recv(), if ends_at.is_none() => match command {
+                command = self.inbox.recv(), if ends_at.is_none() && !batching.is_paused() => match command {
                     Some(command) => {
+                        batching.on_batch();
                         self.on_command(command);
                         for _ in 1..COMMANDS_MAX {
                             let Ok(command) = self.inbox.try_recv() else { break };
@@ -204,7 +208,9 @@ impl Driver {
                     }
                     None => ends_at = Some(tokio::time::Instant::now() + LINGER),
                 },
+                () = batching.pause_ended(), if batching.is_paused() => batching.resume(),
                 (connection, event) = self.sockets.next(&mut self.buffer) => {
+                    batching.resume();
                     on_socket_event(&mut self.core, connection, event, &self.buffer, self.host.now());
                 }
                 () = sleep.as_mut() => {
