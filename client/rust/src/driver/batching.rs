@@ -44,3 +44,23 @@ impl Batching {
         self.pause.as_mut().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_third_unanswered_batch_waits_and_only_briefly() {
+        let mut batching = Batching::new();
+        batching.on_batch();
+        batching.resume();
+        batching.on_batch();
+        assert!(!batching.is_paused());
+        sleep(Duration::from_secs(1)).await;
+        batching.on_batch();
+        assert!(batching.is_paused());
+        let paused_at = Instant::now();
+        batching.pause_ended().await;
+        assert_eq!(paused_at.elapsed(), PAUSE_MAX);
+    }
+}
