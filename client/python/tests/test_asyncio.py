@@ -1,6 +1,8 @@
 import asyncio
+import contextlib
 import gc
 import os
+from collections.abc import AsyncGenerator
 
 import pytest
 
@@ -76,6 +78,33 @@ async def test_loss_cancels_the_block(server: Server, client: AsyncClient) -> No
             pytest.fail("the block was not cancelled")
     task = asyncio.current_task()
     assert task and not task.cancelling()
+
+
+async def test_closing_a_generator_raises_the_loss_that_cancelled_its_consumer(
+    server: Server, client: AsyncClient
+) -> None:
+    async def rows() -> AsyncGenerator[None]:
+        async with client.lock(NAME, timeout=10):
+            yield
+
+    async def consume(step: str) -> None:
+        async with contextlib.aclosing(rows()) as generator:
+            async for _ in generator:
+                if step == "break":
+                    break
+                if step == "revoke":
+                    server.revoke(NAME)
+                else:
+                    task.cancel()
+                await asyncio.sleep(30)
+
+    await consume("break")
+    task = asyncio.create_task(consume("cancel"))
+    await asyncio.wait([task])
+    assert task.cancelled()
+    task = asyncio.create_task(consume("revoke"))
+    await asyncio.wait([task])
+    assert not task.cancelled() and isinstance(task.exception(), LockLostError)
 
 
 async def test_timeout_and_early_release_are_not_losses(server: Server, client: AsyncClient) -> None:

@@ -373,7 +373,8 @@ class AsyncHold(AsyncHandle):
     async def _end_block(self, error: BaseException | None) -> None:
         if self._hold.is_inherited():
             return
-        is_cancelled = self._canceller.close() and isinstance(error, asyncio.CancelledError)
+        # A block in an async generator sees GeneratorExit when its cancelled consumer closes it.
+        is_cancelled = self._canceller.close() and isinstance(error, (asyncio.CancelledError, GeneratorExit))
         with ending_block(error), self._releasing() as task:
             await wait(task, RELEASE_TIMEOUT)
         if is_cancelled:
