@@ -1,4 +1,4 @@
-"""The error for a wrong numeric argument names that argument."""
+"""The error for a wrong argument names that argument."""
 
 import inspect
 from collections.abc import Callable
@@ -81,3 +81,8 @@ async def test_argument_of_the_test_server_is_named(server: Server) -> None:
     await assert_refused("holders", lambda value: server.wait_for(NAME, holders=value), "0")
     await assert_refused("waiters", lambda value: server.wait_for(NAME, waiters=value), "0")
     await assert_refused("timeout", lambda value: server.wait_for(NAME, timeout=value), "5")
+
+
+@pytest.mark.anyio
+async def test_owner_of_a_wrong_type_is_named(client: Any) -> None:
+    await assert_refused("reentrant", lambda value: client.lock(NAME, reentrant=value), True, False, 7)

@@ -315,6 +315,9 @@ class BaseLock(Scoped):
                     "lock() is a name. Use lock(name, timeout=30) to limit the wait, or lock(name).lease(30) "
                     "for a TTL"
                 )
+        owner = options.get("reentrant")
+        if owner is not None and not isinstance(owner, str):
+            raise TypeError(f"reentrant must be a str that names the owner, got {type(owner).__name__}")
         timeout = seconds(options.get("timeout"))
         self._client = client
         self._names = tuple(sorted(set(names)))
@@ -325,7 +328,7 @@ class BaseLock(Scoped):
             lock_delay=duration(options.get("lock_delay", NO_TIME), "lock_delay"),
             max_hold=duration(options.get("max_hold", NO_TIME), "max_hold"),
             min_hold=duration(options.get("min_hold", NO_TIME), "min_hold"),
-            reentrant=options.get("reentrant"),
+            reentrant=owner,
         )
         self._scope = _native.Scope()
 
