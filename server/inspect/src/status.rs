@@ -90,7 +90,7 @@ pub async fn query_voters(cluster: &Cluster, cell: CellId) -> StatusReplies {
     query_until(cluster, cell, is_complete).await
 }
 
-/// Like [`find_leader`], but retries until the timeout while an election is possible.
+/// Like [`find_leader`], but retries until the timeout while an election is possible or no node answers.
 ///
 /// # Errors
 ///
@@ -102,8 +102,9 @@ pub async fn wait_for_leader(cluster: &Cluster, cell: CellId) -> Result<(String,
         let members = query_until(&cluster.with_timeout(timeout), cell, is_leader_confirmed).await;
         let may_elect =
             members.values().any(Result::is_ok) && !is_none_bootstrapped(&members) && !is_joining(&members);
+        let is_silent = members.values().all(|reply| matches!(reply, Err(Error::Unavailable { .. })));
         match leader_of(cell, &members) {
-            Err(Error::Unavailable { .. }) if may_elect && Instant::now() < deadline => {
+            Err(Error::Unavailable { .. }) if (may_elect || is_silent) && Instant::now() < deadline => {
                 sleep(RETRY_INTERVAL).await
             }
             outcome => return outcome,

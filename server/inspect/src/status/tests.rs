@@ -295,3 +295,15 @@ fn reformatted_member_does_not_hide_bootstrap() {
     assert!(text.starts_with("cell 0: no leader;"), "{text}");
     assert!(text.contains("b:1  node 2  has no state for this cell"), "{text}");
 }
+
+/// A busy node completes TLS handshakes late, because they have a low priority.
+#[tokio::test]
+async fn waiting_for_a_leader_outlasts_a_query_that_nobody_answers() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoints = vec![silent.local_addr().unwrap().to_string()];
+    let cluster = Cluster { endpoints, timeout: 2 * MEMBER_TIMEOUT, ..Cluster::default() };
+    let started = Instant::now();
+    let outcome = wait_for_leader(&cluster, CellId(0)).await;
+    assert!(matches!(outcome, Err(Error::Unavailable { .. })), "{outcome:?}");
+    assert!(started.elapsed() >= cluster.timeout, "gave up after {:?}", started.elapsed());
+}
