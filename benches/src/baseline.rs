@@ -29,8 +29,7 @@ pub const NODES: usize = 5;
 /// Number of disks that must confirm a write. The leader's need not be one of them.
 const MAJORITY: usize = NODES / 2 + 1;
 /// Same ring and receive buffer sizes as a shard.
-const RING: RingConfig =
-    RingConfig { submission_entries: 1_024, completion_entries: 8_192, registered_files: 1_024 };
+const RING: RingConfig = RingConfig { submission_entries: 1_024, completion_entries: 8_192 };
 const CLIENT_BUFFERS: (u16, u32) = (256, 16 * 1024);
 const PEER_BUFFERS: (u16, u32) = (64, 64 * 1024);
 /// Maximum time between checks of the stop flag.

@@ -24,8 +24,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upper bound of the latency histogram.
 const LATENCY_NS_MAX: u64 = 60_000_000_000;
-const RING: RingConfig =
-    RingConfig { submission_entries: 1_024, completion_entries: 8_192, registered_files: 0 };
+const RING: RingConfig = RingConfig { submission_entries: 1_024, completion_entries: 8_192 };
 
 /// Load parameters.
 #[derive(Clone, Copy, Debug)]

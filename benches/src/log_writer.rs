@@ -28,7 +28,7 @@ impl LogWriter {
     ///
     /// Fails without io_uring, or if the directory cannot be opened.
     pub fn new(data: &DataDirectory, log: Log, term: Term, last: LogIndex) -> anyhow::Result<LogWriter> {
-        let config = RingConfig { submission_entries: 64, completion_entries: 256, registered_files: 64 };
+        let config = RingConfig { submission_entries: 64, completion_entries: 256 };
         let ring = Ring::new(config).context("failed to set up io_uring")?;
         let disk = LogDisk::new(&ring, data, Token(0))?;
         Ok(LogWriter { ring, disk, log, term, last })

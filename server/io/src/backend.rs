@@ -16,7 +16,8 @@ pub enum Backend {
 }
 
 impl Backend {
-    /// Creates a driver for the calling thread. `config` applies only to io_uring.
+    /// Creates a driver for the calling thread. `config` applies only to io_uring. The threads that run its
+    /// file operations keep the CPU affinity that the caller has now.
     ///
     /// # Errors
     ///

@@ -158,13 +158,6 @@ pub enum Completion<'r> {
         /// `Ok` if all earlier writes are durable.
         result: io::Result<()>,
     },
-    /// An `fallocate` completed.
-    Allocated {
-        /// The allocation's token.
-        token: Token,
-        /// The result of the call.
-        result: io::Result<()>,
-    },
     /// An open completed.
     Opened {
         /// The open's token.
@@ -207,7 +200,6 @@ impl Completion<'_> {
             | Self::Written { token, .. }
             | Self::Read { token, .. }
             | Self::Synced { token, .. }
-            | Self::Allocated { token, .. }
             | Self::Opened { token, .. }
             | Self::Renamed { token, .. }
             | Self::Unlinked { token, .. } => Some(*token),

@@ -34,15 +34,11 @@ pub(crate) struct Descriptor {
     generation: u32,
     /// Shared with a disk worker only while its operation is in flight.
     fd: Option<Arc<OwnedFd>>,
-    /// The receive barrier applies only to sockets.
     is_socket: bool,
-    /// Index in the kernel's registered file table, if registered.
-    pub(crate) registered: Option<u32>,
     ops_in_flight: u32,
     /// The ids of those operations on io_uring.
     op_ids: Vec<OpId>,
     closing: Option<Token>,
-    closes_left: u8,
     is_receiving: bool,
     /// The multishot receive on io_uring, until it ends or is cancelled.
     pub(crate) multishot: Option<OpId>,
@@ -60,8 +56,6 @@ pub(crate) struct Descriptor {
 pub(crate) struct Descriptors {
     slots: Vec<Descriptor>,
     free: Vec<u32>,
-    /// Free indexes in the registered file table.
-    pub(crate) registered_free: Vec<u32>,
     readable: ReadableSet,
     /// The sockets that had unread data when the barrier was set.
     barrier_sockets: Vec<Key>,
@@ -69,11 +63,10 @@ pub(crate) struct Descriptors {
 }
 
 impl Descriptors {
-    pub(crate) fn new(registered_files: u32) -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         Ok(Self {
             slots: Vec::new(),
             free: Vec::new(),
-            registered_free: (0..registered_files).rev().collect(),
             readable: ReadableSet::new()?,
             barrier_sockets: Vec::new(),
             behind_barrier: 0,
@@ -95,11 +88,9 @@ impl Descriptors {
                 generation: 0,
                 fd: None,
                 is_socket: false,
-                registered: None,
                 ops_in_flight: 0,
                 op_ids: Vec::new(),
                 closing: None,
-                closes_left: 0,
                 is_receiving: false,
                 multishot: None,
                 received: 0,
@@ -153,14 +144,20 @@ impl Descriptors {
         net::peer_address(self.fd(socket.0)?).ok()
     }
 
-    pub(crate) fn file_bytes(&self, file: File) -> io::Result<u64> {
-        let stat = rustix::fs::fstat(self.fd(file.0).ok_or(io::ErrorKind::NotFound)?)?;
-        Ok(u64::try_from(stat.st_size).unwrap_or(0))
+    pub(crate) fn is_socket(&mut self, key: Key) -> bool {
+        self.slot(key).is_socket
     }
 
-    pub(crate) fn free_bytes(&self, file: File) -> io::Result<u64> {
-        let stat = rustix::fs::fstatvfs(self.fd(file.0).ok_or(io::ErrorKind::NotFound)?)?;
-        Ok(crate::storage::available_bytes(&stat))
+    pub(crate) fn duplicate(&self, file: File) -> io::Result<OwnedFd> {
+        self.fd(file.0).ok_or(io::ErrorKind::NotFound)?.try_clone()
+    }
+
+    /// Keeps the files with an operation in flight open for good. A kernel worker looks up the descriptor only
+    /// when it starts the operation, and must not find another file under that number.
+    pub(crate) fn leak_busy_files(&mut self) {
+        for slot in self.slots.iter_mut().filter(|slot| !slot.is_socket && slot.ops_in_flight > 0) {
+            std::mem::forget(slot.fd.take());
+        }
     }
 
     pub(crate) fn op_ids(&mut self, key: Key) -> &mut Vec<OpId> {
@@ -194,28 +191,8 @@ impl Descriptors {
         slot.ops_in_flight == 0
     }
 
-    /// Takes the descriptor out of its slot. A registered file needs two close operations, any other needs
-    /// one.
-    pub(crate) fn take_for_close(&mut self, key: Key) -> (OwnedFd, Option<u32>) {
-        let fd = self.take_fd(key);
-        let slot = self.slot(key);
-        slot.closes_left = 1 + u8::from(slot.registered.is_some());
-        (fd, slot.registered)
-    }
-
-    /// Records a completed close. After the last one, frees the slot and returns the caller's token.
-    pub(crate) fn close_ended(&mut self, key: Key) -> Option<Token> {
-        let slot = self.slot(key);
-        slot.closes_left -= 1;
-        if slot.closes_left > 0 {
-            return None;
-        }
-        let token = slot.closing.take();
-        self.free(key);
-        token
-    }
-
-    fn take_fd(&mut self, key: Key) -> OwnedFd {
+    /// Takes the descriptor out of its slot.
+    pub(crate) fn take_for_close(&mut self, key: Key) -> OwnedFd {
         let slot = self.slot(key);
         let fd = slot.fd.take().and_then(Arc::into_inner).expect("the descriptor is open and idle");
         if slot.is_socket {
@@ -224,12 +201,13 @@ impl Descriptors {
         fd
     }
 
-    fn free(&mut self, key: Key) {
+    /// Records a completed close. Frees the slot, and returns the caller's token.
+    pub(crate) fn close_ended(&mut self, key: Key) -> Option<Token> {
         let slot = self.slot(key);
+        let token = slot.closing.take();
         slot.generation = slot.generation.wrapping_add(1);
-        let registered = slot.registered.take();
-        self.registered_free.extend(registered);
         self.free.push(key.index);
+        token
     }
 
     /// Records the start of a receive. A second concurrent receive is a bug: all incoming data would wake it

@@ -124,6 +124,7 @@ pub trait SocketIo {
 
 /// The file operations of a [`Driver`].
 ///
+/// No method waits for a disk, because another thread runs each operation.
 /// Operations with different tokens from a range of [`LogDisk::TOKENS`](crate::storage::LogDisk::TOKENS)
 /// never queue behind each other.
 pub trait FileIo {
@@ -132,11 +133,18 @@ pub trait FileIo {
     ///
     /// # Errors
     ///
-    /// Fails if a ring cannot register another file.
+    /// Fails if a ring cannot register the file. It can hold only one lock.
     fn hold_lock(&self, lock: Arc<OwnedFd>) -> io::Result<()>;
 
     /// Takes ownership of a file or directory.
     fn adopt_file(&self, fd: OwnedFd) -> File;
+
+    /// Returns another descriptor for the file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is closed, or the process has no free descriptor.
+    fn duplicate(&self, file: File) -> io::Result<OwnedFd>;
 
     /// Closes the file after its in-flight operations complete.
     fn close_file(&self, file: File, token: Token);
@@ -157,24 +165,6 @@ pub trait FileIo {
 
     /// Syncs a file's data and metadata, or a directory's entries (fsync).
     fn sync(&self, file: File, token: Token);
-
-    /// Deallocates a byte range, which then reads as zeros. The file size is unchanged.
-    fn punch_hole(&self, file: File, offset: u64, len: u64, token: Token);
-
-    /// Returns the file size. Synchronous, because the kernel has it cached.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file is closed or `fstat` fails.
-    fn file_bytes(&self, file: File) -> io::Result<u64>;
-
-    /// Returns the available space on the file system containing `file`. Synchronous, because the kernel has
-    /// it cached.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file is closed or `fstatvfs` fails.
-    fn free_bytes(&self, file: File) -> io::Result<u64>;
 
     /// Opens a file for reading and writing.
     ///

@@ -71,7 +71,7 @@ impl Epoll {
         let workers = Workers::spawn(&new_waker(WORKERS)?)?;
         let state = State {
             poll,
-            descriptors: Descriptors::new(0)?,
+            descriptors: Descriptors::new()?,
             sockets: Vec::new(),
             groups: Vec::new(),
             runnable: VecDeque::new(),
@@ -92,7 +92,7 @@ impl State {
         self.run_sockets();
         while let Some(key) = self.closable.pop() {
             let token = self.descriptors.close_token(key).expect("the descriptor is closing");
-            let (fd, _) = self.descriptors.take_for_close(key);
+            let fd = self.descriptors.take_for_close(key);
             if self.forget_socket(key, &fd) {
                 self.ready.push_back((Some(key), Completion::Closed { token }));
             } else {

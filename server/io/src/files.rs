@@ -1,7 +1,7 @@
 //! File and directory operations on io_uring.
 //!
-//! All operations go through [`Ring::start`], which takes ownership of the memory passed to the kernel. Reads
-//! and writes use explicit offsets.
+//! All operations go through [`Ring::start_on_worker`], which takes ownership of the memory passed to the
+//! kernel. Reads and writes use explicit offsets.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -20,30 +20,21 @@ use crate::completion::Token;
 use crate::descriptor::File;
 use crate::driver::{CREATE_MODE, Durability, FileIo, OpenMode};
 use crate::op::Op;
-use crate::ring::{Ring, entry_on};
+use crate::ring::Ring;
 
 impl FileIo for Ring {
     /// The kernel closes the registered files of a ring only after its last operation has completed. That
     /// order is not a documented interface, so process tests check it.
     fn hold_lock(&self, lock: Arc<OwnedFd>) -> io::Result<()> {
-        let index = self.descriptors.borrow_mut().registered_free.pop();
-        let index = index.ok_or_else(|| io::Error::other("the ring's table of registered files is full"))?;
-        self.uring.borrow().submitter().register_files_update(index, &[lock.as_raw_fd()]).map(drop)
+        self.uring.borrow().submitter().register_files(&[lock.as_raw_fd()])
     }
 
     fn adopt_file(&self, fd: OwnedFd) -> File {
-        let raw = fd.as_raw_fd();
-        let mut descriptors = self.descriptors.borrow_mut();
-        let file = descriptors.insert_file(fd);
-        if let Some(index) = descriptors.registered_free.pop() {
-            // Registration is only an optimization. Fall back to the plain descriptor.
-            if self.uring.borrow().submitter().register_files_update(index, &[raw]).is_ok() {
-                descriptors.get_open(file.0).registered = Some(index);
-            } else {
-                descriptors.registered_free.push(index);
-            }
-        }
-        file
+        self.descriptors.borrow_mut().insert_file(fd)
+    }
+
+    fn duplicate(&self, file: File) -> io::Result<OwnedFd> {
+        self.descriptors.borrow().duplicate(file)
     }
 
     fn close_file(&self, file: File, token: Token) {
@@ -67,45 +58,25 @@ impl FileIo for Ring {
             Durability::Durable => libc::RWF_DSYNC,
             Durability::Volatile => 0,
         };
-        let entry = entry_on!(self.target(file.0), |fd| {
-            opcode::Write::new(fd, base, len).offset(offset).rw_flags(flags).build()
-        });
+        let entry = opcode::Write::new(self.target(file.0), base, len).offset(offset).rw_flags(flags).build();
         // SAFETY: the range is within the buffer, whose heap memory the operation owns.
-        unsafe { self.start(Op::Write { token, file: file.0, buffer }, entry) }
+        unsafe { self.start_on_worker(Op::Write { token, file: file.0, buffer }, entry) }
     }
 
     fn read(&self, file: File, buffer: AlignedBuf, range: Range<usize>, offset: u64, token: Token) {
         let len = transfer_len(&buffer, &range);
         // Derive the pointer from the allocation, so that it is valid for writes.
         let base = buffer.base().wrapping_add(range.start);
-        let entry =
-            entry_on!(self.target(file.0), |fd| opcode::Read::new(fd, base, len).offset(offset).build());
+        let entry = opcode::Read::new(self.target(file.0), base, len).offset(offset).build();
         // SAFETY: `transfer_len` checked that the range is within the buffer, whose heap memory the operation
         // owns.
-        unsafe { self.start(Op::Read { token, file: file.0, buffer }, entry) }
+        unsafe { self.start_on_worker(Op::Read { token, file: file.0, buffer }, entry) }
     }
 
     fn sync(&self, file: File, token: Token) {
-        let entry = entry_on!(self.target(file.0), |fd| opcode::Fsync::new(fd).build());
+        let entry = opcode::Fsync::new(self.target(file.0)).build();
         // SAFETY: the entry refers to no memory.
-        unsafe { self.start(Op::Sync { token, file: file.0 }, entry) }
-    }
-
-    fn punch_hole(&self, file: File, offset: u64, len: u64, token: Token) {
-        let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-        let entry = entry_on!(self.target(file.0), |fd| {
-            opcode::Fallocate::new(fd, len).offset(offset).mode(mode).build()
-        });
-        // SAFETY: the entry refers to no memory.
-        unsafe { self.start(Op::Allocate { token, file: file.0 }, entry) }
-    }
-
-    fn file_bytes(&self, file: File) -> io::Result<u64> {
-        self.descriptors.borrow().file_bytes(file)
-    }
-
-    fn free_bytes(&self, file: File) -> io::Result<u64> {
-        self.descriptors.borrow().free_bytes(file)
+        unsafe { self.start_on_worker(Op::Sync { token, file: file.0 }, entry) }
     }
 
     fn open(&self, path: &Path, mode: OpenMode, token: Token) -> io::Result<()> {
@@ -115,7 +86,7 @@ impl FileIo for Ring {
         let entry =
             opcode::OpenAt::new(Fd(libc::AT_FDCWD), name).flags(flags).mode(CREATE_MODE.bits()).build();
         // SAFETY: the operation owns the pinned path.
-        unsafe { self.start(Op::Open { token, path }, entry) };
+        unsafe { self.start_on_worker(Op::Open { token, path }, entry) };
         Ok(())
     }
 
@@ -125,7 +96,7 @@ impl FileIo for Ring {
         let cwd = Fd(libc::AT_FDCWD);
         let entry = opcode::RenameAt::new(cwd, path_pointer(&from), cwd, path_pointer(&to)).build();
         // SAFETY: the operation owns both pinned paths.
-        unsafe { self.start(Op::Rename { token, from, to }, entry) };
+        unsafe { self.start_on_worker(Op::Rename { token, from, to }, entry) };
         Ok(())
     }
 
@@ -133,7 +104,7 @@ impl FileIo for Ring {
         let path = pinned_path(path)?;
         let entry = opcode::UnlinkAt::new(Fd(libc::AT_FDCWD), path_pointer(&path)).build();
         // SAFETY: the operation owns the pinned path.
-        unsafe { self.start(Op::Unlink { token, path }, entry) };
+        unsafe { self.start_on_worker(Op::Unlink { token, path }, entry) };
         Ok(())
     }
 }

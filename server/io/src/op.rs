@@ -44,7 +44,6 @@ pub(crate) enum Op {
     Write { token: Token, file: Key, buffer: AlignedBuf },
     Read { token: Token, file: Key, buffer: AlignedBuf },
     Sync { token: Token, file: Key },
-    Allocate { token: Token, file: Key },
     Open { token: Token, path: Pinned<CString> },
     Rename { token: Token, from: Pinned<CString>, to: Pinned<CString> },
     Unlink { token: Token, path: Pinned<CString> },
@@ -61,8 +60,7 @@ impl Op {
             | Self::Connect { socket: key, .. }
             | Self::Write { file: key, .. }
             | Self::Read { file: key, .. }
-            | Self::Sync { file: key, .. }
-            | Self::Allocate { file: key, .. } => Some(*key),
+            | Self::Sync { file: key, .. } => Some(*key),
             // A close has already taken the descriptor from its slot and is counted separately.
             Self::Close { .. }
             | Self::Open { .. }

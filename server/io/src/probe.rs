@@ -154,9 +154,7 @@ pub fn run_checks(requirements: &Requirements) -> Vec<CheckResult> {
     }
     record(HostCheck::OpenFiles, check_open_files(requirements.open_files));
     if has_io_uring {
-        // The kernel rejects a registered file table larger than RLIMIT_NOFILE.
-        let table = check_open_files(requirements.ring.registered_files.into());
-        record(HostCheck::LockedMemory, table.and_then(|_| check_locked_memory(requirements)));
+        record(HostCheck::LockedMemory, check_locked_memory(requirements));
     }
     record(HostCheck::DirectIo, direct_io(&requirements.directory));
     record(HostCheck::Syncs, check_syncs(&requirements.directory));

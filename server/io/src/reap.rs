@@ -81,7 +81,6 @@ impl Ring {
                 Some(Completion::Read { token, buffer, result: len_result(result) })
             }
             Op::Sync { token, .. } => Some(Completion::Synced { token, result: unit_result(result) }),
-            Op::Allocate { token, .. } => Some(Completion::Allocated { token, result: unit_result(result) }),
             Op::Open { token, .. } => Some(Completion::Opened { token, result: fd_result(result) }),
             Op::Rename { token, .. } => Some(Completion::Renamed { token, result: unit_result(result) }),
             Op::Unlink { token, .. } => Some(Completion::Unlinked { token, result: unit_result(result) }),

@@ -10,10 +10,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, IntoRawFd};
 use std::time::{Duration, Instant};
 
-use io_uring::types::{CancelBuilder, Fd, Fixed, SubmitArgs, Timespec};
+use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, opcode, squeue};
 
 use crate::aligned::Pinned;
@@ -42,15 +42,11 @@ pub struct RingConfig {
     pub submission_entries: u32,
     /// Completion queue size, a power of two. Excess completions go to the kernel's overflow list.
     pub completion_entries: u32,
-    /// Size of the registered file table, or 0 to disable it. Registration makes operations on long-lived
-    /// files slightly cheaper. Files that do not fit use plain descriptors. A
-    /// [lock](crate::FileIo::hold_lock) needs an entry.
-    pub registered_files: u32,
 }
 
 impl Default for RingConfig {
     fn default() -> Self {
-        Self { submission_entries: 1024, completion_entries: 8192, registered_files: 64 }
+        Self { submission_entries: 1024, completion_entries: 8192 }
     }
 }
 
@@ -63,7 +59,6 @@ pub struct Ring {
     /// Entries that did not fit in the submission queue, in FIFO order.
     backlog: RefCell<VecDeque<squeue::Entry>>,
     waker: Waker,
-    has_registered_files: bool,
     /// Whether the kernel supports `min_wait_usec` (6.12+): wait for several completions, but accept one
     /// after a timeout.
     has_min_wait: bool,
@@ -80,7 +75,7 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Creates a ring for the calling thread.
+    /// Creates a ring for the calling thread. Its kernel workers use the CPUs that this thread has now.
     ///
     /// Retries briefly on ENOMEM, because the kernel is slow to release the memory of recently closed rings
     /// (the probe's, or a killed process's).
@@ -99,9 +94,8 @@ impl Ring {
                 outcome => break outcome?,
             }
         };
-        if config.registered_files > 0 {
-            uring.submitter().register_files_sparse(config.registered_files)?;
-        }
+        // A failure affects only where the workers run.
+        let _ = confine_workers(&uring);
         let has_min_wait = uring.params().is_feature_min_timeout();
         let mut wait_flags = EnterFlags::empty();
         wait_flags.set(EnterFlags::NO_IOWAIT, uring.params().is_feature_no_iowait());
@@ -109,10 +103,9 @@ impl Ring {
             uring: RefCell::new(uring),
             ops: RefCell::new(ManuallyDrop::new(Ops::default())),
             groups: RefCell::new(ManuallyDrop::new(Vec::new())),
-            descriptors: RefCell::new(Descriptors::new(config.registered_files)?),
+            descriptors: RefCell::new(Descriptors::new()?),
             backlog: RefCell::new(VecDeque::new()),
             waker: Waker::new()?,
-            has_registered_files: config.registered_files > 0,
             has_min_wait,
             wait_flags,
             inline_sends: Cell::new(0),
@@ -137,15 +130,12 @@ impl Ring {
     }
 
     pub(crate) fn start_close(&self, key: Key) {
-        let (fd, registered) = self.descriptors.borrow_mut().take_for_close(key);
-        if let Some(index) = registered {
-            let close = opcode::Close::new(Fixed(index)).build();
-            // SAFETY: the entry refers to no memory.
-            unsafe { self.start(Op::Close { descriptor: key }, close) };
-        }
-        let close = opcode::Close::new(Fd(std::os::fd::IntoRawFd::into_raw_fd(fd))).build();
+        let is_socket = self.descriptors.borrow_mut().is_socket(key);
+        let fd = self.descriptors.borrow_mut().take_for_close(key);
+        let close = opcode::Close::new(Fd(fd.into_raw_fd())).build();
+        let op = Op::Close { descriptor: key };
         // SAFETY: the entry refers to no memory, and it takes ownership of the descriptor.
-        unsafe { self.start(Op::Close { descriptor: key }, close) };
+        unsafe { if is_socket { self.start(op, close) } else { self.start_on_worker(op, close) } }
     }
 
     /// Cancels by id. To cancel by descriptor, the kernel would scan the operations of all sockets.
@@ -183,6 +173,19 @@ impl Ring {
     pub(crate) unsafe fn start(&self, op: Op, entry: squeue::Entry) {
         // SAFETY: guaranteed by the caller.
         unsafe { self.start_with_id(op, entry) };
+    }
+
+    /// Like [`Ring::start`], but the operation runs on a kernel worker. Every file operation must.
+    ///
+    /// The kernel would otherwise first try it on this thread. That attempt is meant not to block, but it waits
+    /// for a slot in the device's queue, and on some kernels for the file system's journal.
+    ///
+    /// # Safety
+    ///
+    /// As for [`Ring::start`].
+    pub(crate) unsafe fn start_on_worker(&self, op: Op, entry: squeue::Entry) {
+        // SAFETY: guaranteed by the caller.
+        unsafe { self.start(op, entry.flags(squeue::Flags::ASYNC)) };
     }
 
     /// Like [`Ring::start`], but returns the id with which to cancel the operation.
@@ -249,18 +252,15 @@ impl Ring {
         }
     }
 
-    /// Resolves an open descriptor to its registered index or raw fd.
-    pub(crate) fn target(&self, key: Key) -> Target {
-        let mut descriptors = self.descriptors.borrow_mut();
-        if let Some(index) = descriptors.get_open(key).registered {
-            return Target::Registered(index);
-        }
-        Target::Plain(descriptors.fd(key).map_or(-1, AsRawFd::as_raw_fd))
+    /// Resolves an open descriptor.
+    pub(crate) fn target(&self, key: Key) -> Fd {
+        self.descriptors.borrow_mut().get_open(key);
+        self.target_of_op(key)
     }
 
     /// Like `target`, but for an in-flight operation, whose descriptor may have a close pending.
-    pub(crate) fn target_of_op(&self, key: Key) -> Target {
-        Target::Plain(self.descriptors.borrow().fd(key).map_or(-1, AsRawFd::as_raw_fd))
+    pub(crate) fn target_of_op(&self, key: Key) -> Fd {
+        Fd(self.descriptors.borrow().fd(key).map_or(-1, AsRawFd::as_raw_fd))
     }
 
     pub(crate) fn recycle_buffer(&self, group: GroupId, buffer_id: u16) {
@@ -330,28 +330,16 @@ const DEFERRED_TASKS_PER_CALL: usize = 20;
 /// Longer timeouts are clamped to this value.
 const WAIT_MAX: Duration = Duration::from_secs(3600 * 24 * 365);
 
-/// How an SQE refers to a descriptor.
-pub(crate) enum Target {
-    Plain(i32),
-    Registered(u32),
+/// Gives the calling thread's kernel workers its affinity. They do not inherit it, as other threads do.
+fn confine_workers(uring: &IoUring) -> io::Result<()> {
+    // SAFETY: all zeros is the empty set.
+    let mut cpus: libc::cpu_set_t = unsafe { std::mem::zeroed() };
+    // SAFETY: the size is that of the set.
+    if unsafe { libc::sched_getaffinity(0, size_of_val(&cpus), &mut cpus) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    uring.submitter().register_iowq_aff(&cpus)
 }
-
-/// Builds an SQE for either kind of [`Target`].
-macro_rules! entry_on {
-    ($target:expr, |$fd:ident| $entry:expr) => {
-        match $target {
-            $crate::ring::Target::Plain(raw) => {
-                let $fd = io_uring::types::Fd(raw);
-                $entry
-            }
-            $crate::ring::Target::Registered(index) => {
-                let $fd = io_uring::types::Fixed(index);
-                $entry
-            }
-        }
-    };
-}
-pub(crate) use entry_on;
 
 /// Whether an `io_uring_enter` error is permanent. Timeouts, signals and temporary resource exhaustion are
 /// not.
@@ -387,14 +375,13 @@ impl Drop for Ring {
             }
         }
         if self.ops_in_flight() > 0 {
-            // Leak the memory, because the kernel may still access it. Closing the descriptors is safe, since
-            // the kernel holds its own file references. The files stay registered; see `FileIo::hold_lock`.
+            // Leak the memory, because the kernel may still access it. The lock stays registered; see
+            // `FileIo::hold_lock`.
+            self.descriptors.borrow_mut().leak_busy_files();
             return;
         }
-        if self.has_registered_files {
-            // Close registered files now. On failure, the kernel closes them later.
-            let _ = self.uring.borrow().submitter().unregister_files();
-        }
+        // Release the lock now. This fails if there is none. Otherwise the kernel would release it later.
+        let _ = self.uring.borrow().submitter().unregister_files();
         let mut groups = self.groups.borrow_mut();
         for id in 0..groups.len() {
             if let Ok(id) = u16::try_from(id) {

@@ -8,6 +8,7 @@ use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::OwnedFd;
 
+use io_uring::types::Fd;
 use io_uring::{opcode, squeue};
 use socket2::SockAddr;
 
@@ -17,7 +18,7 @@ use crate::descriptor::Socket;
 use crate::driver::{GroupId, SocketIo};
 use crate::group::BufferGroup;
 use crate::op::Op;
-use crate::ring::{IGNORED, Ring, Target, entry_on};
+use crate::ring::{IGNORED, Ring};
 
 /// `MSG_WAITALL` makes the kernel resume partial sends. `MSG_NOSIGNAL` turns SIGPIPE into an error.
 const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
@@ -76,16 +77,14 @@ impl SocketIo for Ring {
     }
 
     fn accept_multishot(&self, listener: Socket, token: Token) {
-        let entry = entry_on!(self.target(listener.0), |fd| {
-            opcode::AcceptMulti::new(fd).flags(libc::SOCK_CLOEXEC).build()
-        });
+        let entry = opcode::AcceptMulti::new(self.target(listener.0)).flags(libc::SOCK_CLOEXEC).build();
         // SAFETY: the entry refers to no memory.
         unsafe { self.start(Op::Accept { token, listener: listener.0 }, entry) }
     }
 
     fn receive_multishot(&self, socket: Socket, group: GroupId, token: Token) {
         self.descriptors.borrow_mut().receive_started(socket.0);
-        let entry = entry_on!(self.target(socket.0), |fd| opcode::RecvMulti::new(fd, group.0).build());
+        let entry = opcode::RecvMulti::new(self.target(socket.0), group.0).build();
         // SAFETY: the entry refers to the group's buffers only.
         let id =
             unsafe { self.start_with_id(Op::Receive { token, socket: socket.0, group: group.0 }, entry) };
@@ -102,9 +101,8 @@ impl SocketIo for Ring {
     fn receive(&self, socket: Socket, group: GroupId, len_max: u32, token: Token) {
         self.descriptors.borrow_mut().receive_started(socket.0);
         let len = len_max.min(self.group_buffer_size(group));
-        let entry = entry_on!(self.target(socket.0), |fd| {
-            opcode::Recv::new(fd, std::ptr::null_mut(), len).buf_group(group.0).build()
-        });
+        let entry =
+            opcode::Recv::new(self.target(socket.0), std::ptr::null_mut(), len).buf_group(group.0).build();
         let entry = entry.flags(squeue::Flags::BUFFER_SELECT);
         // SAFETY: the entry refers to the group's buffers only.
         unsafe { self.start(Op::Receive { token, socket: socket.0, group: group.0 }, entry) }
@@ -123,8 +121,7 @@ impl SocketIo for Ring {
         let address = Pinned::new(SockAddr::from(address));
         // SAFETY: the address was just allocated and is not aliased.
         let (pointer, len) = unsafe { ((*address.as_ptr()).as_ptr(), (*address.as_ptr()).len()) };
-        let entry =
-            entry_on!(self.target(socket.0), |fd| opcode::Connect::new(fd, pointer.cast(), len).build());
+        let entry = opcode::Connect::new(self.target(socket.0), pointer.cast(), len).build();
         // SAFETY: the operation owns the pinned address.
         unsafe { self.start(Op::Connect { token, socket: socket.0, address }, entry) }
     }
@@ -138,8 +135,8 @@ impl SocketIo for Ring {
     }
 }
 
-pub(crate) fn build_send(target: Target, bytes: &[u8]) -> squeue::Entry {
+pub(crate) fn build_send(target: Fd, bytes: &[u8]) -> squeue::Entry {
     // Larger buffers are handled as partial sends.
     let len = u32::try_from(bytes.len()).unwrap_or(SEND_BYTES_MAX).min(SEND_BYTES_MAX);
-    entry_on!(target, |fd| opcode::Send::new(fd, bytes.as_ptr(), len).flags(SEND_FLAGS).build())
+    opcode::Send::new(target, bytes.as_ptr(), len).flags(SEND_FLAGS).build()
 }

@@ -11,6 +11,7 @@
 mod directory;
 mod log_disk;
 mod read_only;
+mod space;
 
 pub use directory::DataDirectory;
 pub use log_disk::{LogDisk, Shortage};
@@ -52,7 +53,7 @@ pub fn open_or_buffered(
 
 /// Returns the free space. File systems that report no size, such as ramfs and some FUSE ones, count as 1
 /// PiB.
-pub(crate) fn available_bytes(stat: &StatVfs) -> u64 {
+fn available_bytes(stat: &StatVfs) -> u64 {
     if stat.f_blocks == 0 { 1 << 50 } else { stat.f_bavail.saturating_mul(stat.f_frsize) }
 }
 

@@ -104,6 +104,22 @@ pub(crate) fn pin(cpu: u16) -> io::Result<()> {
     Ok(sched_setaffinity(None, &set)?)
 }
 
+/// Runs `action` with the calling thread kept off the CPUs in `avoided`, unless it has no others.
+pub(crate) fn avoiding<T>(avoided: &[u16], action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    if avoided.is_empty() {
+        return action();
+    }
+    let inherited = sched_getaffinity(None)?;
+    let mut others = inherited;
+    avoided.iter().for_each(|cpu| others.unset(usize::from(*cpu)));
+    if others.count() > 0 {
+        sched_setaffinity(None, &others)?;
+    }
+    let result = action();
+    sched_setaffinity(None, &inherited)?;
+    result
+}
+
 /// The physical cores that this process may run on.
 pub(crate) fn physical_cores() -> usize {
     let Ok(allowed) = sched_getaffinity(None) else { return usable_cpus() };

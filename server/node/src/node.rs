@@ -105,11 +105,13 @@ impl Node {
             Ingress::new(config.node, Arc::clone(&mailboxes), placement, superblock.cells, tls, open_files);
         directory_check::start(&config.data, Arc::downgrade(&ingress))
             .map_err(NodeError::kernel("cannot watch the data directory"))?;
+        let pinned_cpus: Vec<u16> = views.iter().filter_map(|shard| shard.cpu).collect();
         for shard in views {
             let plan = ShardPlan {
                 backend,
                 shard: shard.number,
                 cpu: shard.cpu,
+                pinned_cpus: pinned_cpus.clone(),
                 identity: Identity {
                     cluster: superblock.cluster,
                     node: superblock.node,

@@ -24,7 +24,7 @@ use lockstep_shard::{ClientBudget, Shard, ShardConfig, ShardExit};
 use lockstep_wal::layout::UNCOVERED_ENTRIES_MAX;
 
 use crate::acceptor::Ingress;
-use crate::cpus::pin;
+use crate::cpus::{avoiding, pin};
 use crate::locations::Locations;
 use crate::ports::Listeners;
 use crate::resolver::Resolver;
@@ -34,8 +34,7 @@ pub(crate) const CLIENT_BUFFERS: (u16, u32) = (1_024, 4 * 1024);
 /// Peer receive buffers, as `(count, bytes)`.
 pub(crate) const PEER_BUFFERS: (u16, u32) = (64, 64 * 1024);
 /// Queue sizes of a shard's ring.
-pub(crate) const RING: RingConfig =
-    RingConfig { submission_entries: 1_024, completion_entries: 8_192, registered_files: 1_024 };
+pub(crate) const RING: RingConfig = RingConfig { submission_entries: 1_024, completion_entries: 8_192 };
 
 /// Maximum time that an iteration waits for completions.
 const WAIT_MAX: Duration = Duration::from_millis(50);
@@ -53,6 +52,8 @@ pub(crate) struct ShardPlan {
     pub(crate) shard: u16,
     /// The CPU to pin the thread to.
     pub(crate) cpu: Option<u16>,
+    /// The CPUs to which the node's shards are pinned.
+    pub(crate) pinned_cpus: Vec<u16>,
     pub(crate) backend: Backend,
     pub(crate) identity: Identity,
     /// The locked data directory.
@@ -114,13 +115,15 @@ impl From<ShardExit> for ShardError {
 
 /// Recovers the shard's WAL, calls `ready`, and runs the event loop until shutdown.
 pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), ShardError> {
-    let driver = plan.backend.open(RING).map_err(kernel("cannot set up the I/O backend"))?;
+    // The driver's disk workers keep this affinity, so that they do not preempt a shard.
+    let driver = avoiding(&plan.pinned_cpus, || plan.backend.open(RING))
+        .map_err(kernel("cannot set up the I/O backend"))?;
     let mut clock = SlowerClock::start();
     let started = Time(clock.read_ns());
     let (log, restores) = recovery::recover(&plan)?;
     plan.ingress.mailboxes[usize::from(plan.shard)].segments.publish(&log);
     let mut host = SystemHost::new(&*driver, &mut plan)?;
-    // Pin last, so that the recovery, disk and acceptor threads do not inherit the CPU.
+    // Pin last, so that the recovery, disk space and acceptor threads do not inherit the CPU.
     plan.cpu.map(pin).transpose().map_err(kernel("cannot pin a shard to its CPU; check `shard_cpus`"))?;
     plan.ingress.mailboxes[usize::from(plan.shard)].open(driver.waker());
     let config = ShardConfig {
@@ -144,7 +147,7 @@ pub(crate) fn run(mut plan: ShardPlan, ready: impl FnOnce()) -> Result<(), Shard
         }
         mailbox.publish_status(|| shard.status());
         mailbox.connections.store(shard.connections_len(), Ordering::Relaxed);
-        let mut timeout = wait_timeout(shard.deadline(&host), before);
+        let mut timeout = wait_timeout(shard.deadline(), before);
         if !timeout.is_zero() {
             caught_up.touch();
         }

@@ -21,7 +21,7 @@ use lockstep_wire::{CellId, LogIndex, NodeId, SnapshotId};
 pub enum ShardExit {
     /// A replica halted and must not restart without operator intervention.
     Halted(String),
-    /// The disk has failed.
+    /// The disk has failed, or a replica has found a bug in itself.
     Failed(String),
 }
 
@@ -196,16 +196,8 @@ pub trait Disk {
     /// [`crate::Shard::on_disk_done`].
     fn start_disk_op(&mut self, op: DiskOp, log: &mut Log);
 
-    /// Free disk space, if known.
+    /// A recent measurement of the free disk space, if there is one. It must not wait for the disk.
     fn free_bytes(&mut self) -> Option<u64>;
-
-    /// Whether deleted files still occupy disk space.
-    fn has_space_to_reclaim(&self) -> bool {
-        false
-    }
-
-    /// Frees a bounded part of the space held by deleted files.
-    fn reclaim_step(&mut self) {}
 }
 
 /// Logging, and hooks for the simulator's checkers. `S` is the host's socket type.

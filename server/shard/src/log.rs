@@ -19,7 +19,7 @@ use crate::disk_latency::DiskLatency;
 use crate::host::{Host, LogEvent, ShardExit};
 use crate::metrics::ShardMetrics;
 
-/// Delay before each background operation, snapshot chunk and reclaim step.
+/// Delay before each background operation and snapshot chunk.
 const BACKGROUND_PAUSE: Span = Span::from_ms(2);
 /// Delay between zero-fill writes while a spare segment is ready: 16 MiB/s, which barely affects commits.
 /// There is no delay once the spare is in use.
@@ -66,7 +66,6 @@ pub(crate) struct ShardLog {
     /// Earliest time for the next snapshot write of any cell.
     chunks_due: Time,
     snapshot_check_due: Time,
-    reclaim_due: Time,
     space_check_due: Time,
     /// The last measurement of free disk space, or `None` before the first iteration.
     free_bytes: Option<u64>,
@@ -94,7 +93,6 @@ impl ShardLog {
             deferred: Vec::new(),
             chunks_due: now,
             snapshot_check_due: now,
-            reclaim_due: now,
             space_check_due: now + SPACE_CHECK_INTERVAL,
             free_bytes: None,
             allocation_error: None,
@@ -272,11 +270,6 @@ impl ShardLog {
         for (_, op) in self.deferred.extract_if(.., |(due, _)| *due <= now).collect::<Vec<_>>() {
             host.start_disk_op(op, &mut self.log);
         }
-        if host.has_space_to_reclaim() && self.reclaim_due <= now {
-            host.reclaim_step();
-            // Do not pace reclamation while the disk is full.
-            self.reclaim_due = if self.log.is_low_on_space() { now } else { now + BACKGROUND_PAUSE };
-        }
         self.check_space(now, host);
         while let Some(op) = self.log.poll_op() {
             let due = match op.lane {
@@ -326,10 +319,8 @@ impl ShardLog {
     }
 
     /// The earliest timer.
-    pub(crate) fn deadline(&self, host: &impl Host) -> Time {
-        let freeing = host.has_space_to_reclaim().then_some(self.reclaim_due);
-        let due = self.deferred.iter().map(|(due, _)| *due).chain(freeing).min();
-        due.unwrap_or(Time::NEVER).min(self.space_check_due)
+    pub(crate) fn deadline(&self) -> Time {
+        self.deferred.iter().map(|(due, _)| *due).fold(self.space_check_due, Time::min)
     }
 }
 

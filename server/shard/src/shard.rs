@@ -155,7 +155,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
     }
 
     /// When the next iteration must run even if no event arrives.
-    pub fn deadline(&self, host: &impl Host<Socket = S>) -> Time {
+    pub fn deadline(&self) -> Time {
         if let Some(end) = self.lifecycle.linger_until() {
             return end;
         }
@@ -170,7 +170,7 @@ impl<S: Copy + fmt::Debug> Shard<S> {
             self.peers.deadline(),
             self.listener.deadline(),
             self.exchanges.deadline(),
-            self.log.deadline(host),
+            self.log.deadline(),
             self.phase_deadline(),
         ];
         deadlines.into_iter().fold(self.cells.deadline(), Time::min)

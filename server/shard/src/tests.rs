@@ -272,7 +272,7 @@ impl Harness {
     fn advance(&mut self, ms: u64) {
         let end = self.now + Span::from_ms(ms);
         while self.now < end {
-            let next = self.shard.deadline(&self.host).max(self.now + Span::from_ms(1));
+            let next = self.shard.deadline().max(self.now + Span::from_ms(1));
             self.now = next.min(end);
             self.iterate(Vec::new());
         }

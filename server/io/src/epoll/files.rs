@@ -12,7 +12,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::Instant;
 
-use rustix::fs::{FallocateFlags, fallocate, fsync};
+use rustix::fs::fsync;
 use rustix::io::{ReadWriteFlags, pread, pwritev2};
 
 use super::Epoll;
@@ -112,6 +112,10 @@ impl FileIo for Epoll {
         self.state.borrow_mut().descriptors.insert_file(fd)
     }
 
+    fn duplicate(&self, file: File) -> io::Result<OwnedFd> {
+        self.state.borrow().descriptors.duplicate(file)
+    }
+
     fn close_file(&self, file: File, token: Token) {
         let mut state = self.state.borrow_mut();
         if state.descriptors.begin_close(file.0, token) {
@@ -156,20 +160,6 @@ impl FileIo for Epoll {
 
     fn sync(&self, file: File, token: Token) {
         self.run_on(file, token, |fd| Ok(fsync(fd)?), |token, result| Completion::Synced { token, result });
-    }
-
-    fn punch_hole(&self, file: File, offset: u64, len: u64, token: Token) {
-        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        let work = move |fd: &OwnedFd| Ok(fallocate(fd, mode, offset, len)?);
-        self.run_on(file, token, work, |token, result| Completion::Allocated { token, result });
-    }
-
-    fn file_bytes(&self, file: File) -> io::Result<u64> {
-        self.state.borrow().descriptors.file_bytes(file)
-    }
-
-    fn free_bytes(&self, file: File) -> io::Result<u64> {
-        self.state.borrow().descriptors.free_bytes(file)
     }
 
     fn open(&self, path: &Path, mode: OpenMode, token: Token) -> io::Result<()> {

@@ -2,10 +2,6 @@
 //!
 //! Each lane has its own buffer and at most one operation in flight. A batch is a single O_DIRECT write with
 //! RWF_DSYNC to an open file, so the commit path does not allocate.
-//!
-//! Removed files are unlinked immediately, but their blocks are reclaimed incrementally. Freeing 100 MiB at
-//! once would stall the file system, including commits, for tens of milliseconds. The caller paces
-//! reclamation and the background lane.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,6 +17,7 @@ use lockstep_wal::layout::{
 use rustix::fs::OFlags;
 
 use super::directory::{DataDirectory, list};
+use super::space::Space;
 use super::{disk_error, open_or_buffered};
 use crate::aligned::AlignedBuf;
 use crate::completion::{Completion, Token};
@@ -28,11 +25,8 @@ use crate::descriptor::File;
 use crate::driver::{Driver, Durability, OpenMode};
 
 const LANES: usize = 4;
-/// Token offsets for operations without a lane follow those of the lanes.
+/// The token offset of a close, which has no lane.
 const CLOSE_TOKEN: u64 = LANES as u64;
-const RECLAIM_TOKEN: u64 = LANES as u64 + 1;
-/// Bytes reclaimed per step. A step takes a few hundred microseconds.
-const RECLAIM_STEP_BYTES: u64 = 1024 * 1024;
 
 /// The files, buffers and in-flight operations of one log.
 pub struct LogDisk {
@@ -41,9 +35,7 @@ pub struct LogDisk {
     directory: File,
     files: BTreeMap<FileName, File>,
     lanes: [LaneState; LANES],
-    /// Unlinked files that still occupy space. The last one is reclaimed first.
-    removed: Vec<UnlinkedFile>,
-    is_reclaiming: bool,
+    space: Space,
     /// Buffer for zero-filling segments. `None` while a write uses it.
     zeros: Option<AlignedBuf>,
 }
@@ -88,12 +80,6 @@ impl Shortage {
     }
 }
 
-struct UnlinkedFile {
-    file: File,
-    /// Length of the prefix that is not reclaimed yet.
-    bytes: u64,
-}
-
 #[derive(Clone, Copy)]
 struct RunningOp {
     op: DiskOp,
@@ -105,14 +91,15 @@ struct RunningOp {
 
 impl LogDisk {
     /// Number of consecutive tokens that a driver uses.
-    pub const TOKENS: u64 = LANES as u64 + 2;
+    pub const TOKENS: u64 = LANES as u64 + 1;
 
     /// Creates a driver for a data directory, whose lock then lasts until the last operation has ended. It
     /// uses [`TOKENS`](Self::TOKENS) consecutive tokens, starting at `first_token`.
     ///
     /// # Errors
     ///
-    /// Fails if the directory cannot be resolved or opened, or if `driver` cannot hold its lock.
+    /// Fails if the directory cannot be resolved, opened or measured, if `driver` cannot hold its lock, or if
+    /// no thread can be started.
     pub fn new(driver: &dyn Driver, data: &DataDirectory, first_token: Token) -> io::Result<Self> {
         driver.hold_lock(Arc::clone(&data.directory))?;
         // An absolute path is unaffected by changes of the working directory.
@@ -121,6 +108,7 @@ impl LogDisk {
         let lane =
             |len| LaneState { buffer: Some(AlignedBuf::zeroed(len)), running: None, postponed_by: None };
         Ok(Self {
+            space: Space::start(directory.try_clone()?)?,
             directory: driver.adopt_file(directory),
             path,
             first_token: first_token.0,
@@ -131,8 +119,6 @@ impl LogDisk {
                 lane(READ_BYTES_MAX),
                 lane(SNAPSHOT_WRITE_BYTES_MAX),
             ],
-            removed: Vec::new(),
-            is_reclaiming: false,
             zeros: Some(AlignedBuf::zeroed(ZERO_CHUNK_BYTES)),
         })
     }
@@ -196,7 +182,6 @@ impl LogDisk {
             self.start(driver, op, |bytes| log.fill(op.id, bytes));
         }
         self.retry_postponed(driver);
-        self.reclaim_step(driver);
     }
 
     /// Resubmits the operations that a [`Shortage`] has postponed. To the log, they are only slow. Returns the
@@ -217,41 +202,10 @@ impl LogDisk {
         &self.path
     }
 
-    /// Returns the space available to the log, including space not yet reclaimed from removed files.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file system cannot be queried.
-    pub fn free_bytes(&self, driver: &dyn Driver) -> io::Result<u64> {
-        let removed: u64 = self.removed.iter().map(|removed| removed.bytes).sum();
-        Ok(driver.free_bytes(self.directory)? + removed)
-    }
-
-    /// Whether a reclaim step can start now.
-    pub fn can_reclaim(&self) -> bool {
-        !self.removed.is_empty() && !self.is_reclaiming
-    }
-
-    /// Starts freeing the next range of a removed file, unless there is none or a step is in flight.
-    pub fn reclaim_step(&mut self, driver: &dyn Driver) {
-        if !self.can_reclaim() {
-            return;
-        }
-        let UnlinkedFile { file, bytes } = self.removed.last_mut().expect("checked by can_reclaim");
-        let left = bytes.saturating_sub(RECLAIM_STEP_BYTES);
-        let freed = *bytes - left;
-        *bytes = left;
-        self.is_reclaiming = true;
-        driver.punch_hole(*file, left, freed, Token(self.first_token + RECLAIM_TOKEN));
-    }
-
-    fn on_reclaimed(&mut self, driver: &dyn Driver, result: &io::Result<()>) {
-        self.is_reclaiming = false;
-        // If hole punching fails, closing the file frees all its blocks at once.
-        let is_finished = |removed: &mut UnlinkedFile| removed.bytes == 0 || result.is_err();
-        if let Some(UnlinkedFile { file, .. }) = self.removed.pop_if(is_finished) {
-            self.close(driver, file);
-        }
+    /// The space available to the log at the last measurement, including space not yet reclaimed from removed
+    /// files.
+    pub fn free_bytes(&self) -> u64 {
+        self.space.free_bytes()
     }
 
     /// Handles a completion that this driver [`owns`](Self::owns). Calls `on_done` if it finishes a log
@@ -264,9 +218,6 @@ impl LogDisk {
     ) {
         let Some(token) = completion.token() else { return };
         assert!(self.owns(token), "completion belongs to another driver");
-        if let Completion::Allocated { result, .. } = completion {
-            return self.on_reclaimed(driver, &result);
-        }
         let Some(index) = usize::try_from(token.0 - self.first_token).ok().filter(|index| *index < LANES)
         else {
             // A file was closed.
@@ -467,11 +418,11 @@ impl LogDisk {
     /// Queues an unlinked file for reclamation.
     fn on_removed(&mut self, driver: &dyn Driver, file: FileName) {
         let Some(handle) = self.files.remove(&file) else { return };
-        match driver.file_bytes(handle) {
-            // Insert at the front, because the last file may have a step in flight.
-            Ok(bytes) if bytes > 0 => self.removed.insert(0, UnlinkedFile { file: handle, bytes }),
-            Ok(_) | Err(_) => self.close(driver, handle),
+        // Without a free descriptor, the close frees all the blocks at once.
+        if let Ok(fd) = driver.duplicate(handle) {
+            self.space.reclaim(fd);
         }
+        self.close(driver, handle);
     }
 
     /// Closes the file, if it is open, once nothing is in flight on it.

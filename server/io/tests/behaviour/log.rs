@@ -23,7 +23,7 @@ conformance!(
     durable_entries_survive_rotations_and_restarts,
     drop_during_write_keeps_durable_entries,
     reads_old_segments_while_appending,
-    removed_file_is_unlinked_then_reclaimed_incrementally
+    removed_file_is_unlinked_and_reclaimed
 );
 
 const CELL: CellId = CellId(3);
@@ -230,7 +230,7 @@ fn reads_old_segments_while_appending(backend: Backend) {
     }
 }
 
-fn removed_file_is_unlinked_then_reclaimed_incrementally(backend: Backend) {
+fn removed_file_is_unlinked_and_reclaimed(backend: Backend) {
     let directory = directory();
     let storage = DataDirectory::open(directory.path()).expect("opens");
     let driver = small_driver(backend);
@@ -241,7 +241,6 @@ fn removed_file_is_unlinked_then_reclaimed_incrementally(backend: Backend) {
     let watched = std::fs::File::open(&path).expect("opens");
     watched.sync_all().expect("synced");
     let allocated = || watched.metadata().expect("stat file").blocks() * 512;
-    let before = allocated();
     disk.start(
         &*driver,
         DiskOp { id: OpId(1), lane: Lane::Snapshot, action: Action::Remove { file } },
@@ -249,26 +248,12 @@ fn removed_file_is_unlinked_then_reclaimed_incrementally(backend: Backend) {
     );
     let mut is_removed = false;
     let deadline = Instant::now() + TIMEOUT;
-    let mut wait_until = |disk: &mut LogDisk, is_done: &dyn Fn(&LogDisk, bool) -> bool| {
-        while !is_done(disk, is_removed) {
-            assert!(Instant::now() < deadline, "test timed out");
-            driver.submit_and_wait(Some(Duration::from_millis(50))).expect("submit and wait");
-            for completion in driver.completions() {
-                disk.on_completion(&*driver, completion, |done| is_removed = done.result == Ok(&[][..]));
-            }
+    while !is_removed || allocated() > 0 {
+        assert!(Instant::now() < deadline, "test timed out");
+        driver.submit_and_wait(Some(Duration::from_millis(50))).expect("submit and wait");
+        for completion in driver.completions() {
+            disk.on_completion(&*driver, completion, |done| is_removed = done.result == Ok(&[][..]));
         }
-    };
-    wait_until(&mut disk, &|_, is_removed| is_removed);
-    assert!(!path.exists());
-    assert!(allocated() >= before, "space is not freed before reclaim_step");
-    for left in [2 * 1024 * 1024 + 4096, 1024 * 1024 + 4096, 4096] {
-        disk.reclaim_step(&*driver);
-        wait_until(&mut disk, &|disk, _| disk.can_reclaim());
-        // Allow for file system metadata blocks.
-        assert!((left..left + 64 * 1024).contains(&allocated()), "{} of {left}", allocated());
     }
-    disk.reclaim_step(&*driver);
-    assert!(!disk.can_reclaim(), "a step is in flight");
-    wait_until(&mut disk, &|_, _| allocated() == 0);
-    assert!(!disk.can_reclaim(), "nothing is left");
+    assert!(!path.exists());
 }

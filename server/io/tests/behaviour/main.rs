@@ -41,9 +41,7 @@ fn has_io_uring() -> Result<(), probe::ProbeError> {
 }
 
 fn small_driver(backend: Backend) -> Box<dyn Driver> {
-    backend
-        .open(RingConfig { submission_entries: 8, completion_entries: 16, registered_files: 4 })
-        .expect("create driver")
+    backend.open(RingConfig { submission_entries: 8, completion_entries: 16 }).expect("create driver")
 }
 
 /// Runs the event loop until `handle` returns `Some`.

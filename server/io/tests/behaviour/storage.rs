@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lockstep_io::storage::{DataDirectory, LogDisk, ReadOnlyDirectory, Shortage};
-use lockstep_io::{Backend, Completion, Driver, RingConfig, Token};
+use lockstep_io::{Backend, Completion, Driver, Token};
 use lockstep_local::latency::latency_limit;
 use lockstep_wal::disk::{
     Action, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence, ShardId, Storage, StorageRead,
@@ -116,8 +116,8 @@ fn ring_that_cannot_hold_the_lock_gets_no_log() {
     lockstep_local::skip_unless!(crate::has_io_uring());
     let directory = directory();
     let storage = DataDirectory::open(directory.path()).expect("opens");
-    let config = RingConfig { registered_files: 0, ..RingConfig::default() };
-    let driver = Backend::Uring.open(config).expect("a ring");
+    let driver = small_driver(Backend::Uring);
+    LogDisk::new(&*driver, &storage, Token(400)).expect("a ring holds one lock");
     assert!(LogDisk::new(&*driver, &storage, Token(500)).is_err());
 }
 

@@ -1,11 +1,12 @@
 //! Multiple cells and shards per node: shared WALs, request routing, different shard counts and pinning.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use lockstep_client::Client;
 use lockstep_local::latency::latency_limit;
 use lockstep_wire::{CellId, NodeId, ReplicaRole, namespace_in_cell};
+use rustix::process::Pid;
+use rustix::thread::{CpuSet, sched_getaffinity};
 use serde_json::json;
 
 use crate::cli::{Cli, await_stderr};
@@ -118,14 +119,9 @@ fn one_shard_node_is_replaced_by_a_four_shard_node_and_back_under_load() {
 }
 
 #[test]
-fn shard_cpus_pins_only_the_shard_threads() {
-    let allowed = |path: &Path| {
-        let status = std::fs::read_to_string(path.join("status")).unwrap_or_default();
-        Some(status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?.trim().to_owned())
-    };
-    let inherited = allowed(Path::new("/proc/self")).expect("the kernel reports the affinity");
-    let cpu: u16 =
-        inherited.rsplit([',', '-']).next().and_then(|cpu| cpu.parse().ok()).expect("a CPU number");
+fn shard_cpus_pins_the_shards_and_keeps_the_disk_workers_off_them() {
+    let inherited = sched_getaffinity(None).expect("the kernel reports the affinity");
+    let cpu = (0..CpuSet::MAX_CPU).rfind(|cpu| inherited.is_set(*cpu)).expect("a CPU");
     let mut cluster = Cluster::format(1, layout(2, 2), "");
     let cli = Cli::of(&cluster);
     for (cpus, expected) in [
@@ -145,13 +141,29 @@ fn shard_cpus_pins_only_the_shard_threads() {
         status["cells"][1]["members"][0]["shard"],
         json!({ "number": 0, "cells": [0, 1], "cpu": cpu })
     );
-    for task in std::fs::read_dir(format!("/proc/{}/task", cluster.process(0).id())).expect("a process") {
-        let task = task.expect("a thread").path();
-        let name = std::fs::read_to_string(task.join("comm")).unwrap_or_default();
-        let expected = if name.starts_with("shard-") { cpu.to_string() } else { inherited.clone() };
-        // The kernel decides where its io_uring workers run.
-        assert!(name.starts_with("iou-") || allowed(&task).is_none_or(|cpus| cpus == expected), "{name}");
+    cli.eventually("lock /ls/shards/pinned -- true", 0, "");
+    let mut others = inherited;
+    if others.count() > 1 {
+        others.unset(cpu);
     }
+    let mut pinned = CpuSet::new();
+    pinned.set(cpu);
+    let mut workers = 0;
+    let node = procfs::process::Process::new(cluster.process(0).id().cast_signed()).expect("a process");
+    for task in node.tasks().expect("a process").flatten() {
+        // A thread can exit at any time.
+        let (Ok(stat), Ok(cpus)) = (task.stat(), sched_getaffinity(Pid::from_raw(task.tid))) else {
+            continue;
+        };
+        let name = stat.comm;
+        if name.starts_with("iou-wrk") || (name.starts_with("disk-") && name != "disk-space") {
+            workers += 1;
+            assert_eq!(cpus, others, "{name}");
+        } else {
+            assert_eq!(cpus, if name.starts_with("shard-") { pinned } else { inherited }, "{name}");
+        }
+    }
+    assert!(workers > 0, "the node has written to its disk");
 }
 
 /// A rolling change of the timing settings must not exclude a node or trigger an election.

@@ -183,9 +183,8 @@ fn low_rlimits_are_reported_with_required_values() {
     crate::cli::expect_exit(check, 1, "but 832 are needed");
     let stderr = assert_fails(serve_limited("ulimit -n 128", ""), PERMANENT, "RLIMIT_NOFILE");
     assert!(stderr.contains("128") && stderr.contains("but 832 are needed"), "{stderr}");
-    let node = serve_limited("ulimit -l 64 && ulimit -n 800", "");
+    let node = serve_limited("ulimit -n 800", "");
     connect(&cluster, CellId(0));
-    await_stderr(&node, "io=epoll");
     await_stderr(&node, "raise it to at least 832");
     drop(node);
     lockstep_local::skip_unless!(lockstep_io::probe::io_uring(0));

@@ -323,15 +323,7 @@ impl Disk for SystemHost<'_> {
     }
 
     fn free_bytes(&mut self) -> Option<u64> {
-        self.disk.free_bytes(self.driver).ok()
-    }
-
-    fn has_space_to_reclaim(&self) -> bool {
-        self.disk.can_reclaim()
-    }
-
-    fn reclaim_step(&mut self) {
-        self.disk.reclaim_step(self.driver);
+        Some(self.disk.free_bytes())
     }
 }
 
@@ -376,9 +368,7 @@ impl Host for SystemHost<'_> {
 impl Observer<Socket> for SystemHost<'_> {
     fn log(&mut self, event: LogEvent<'_, Socket>) {
         let disk = &self.disk;
-        self.reporter.log(self.driver, &event, || {
-            (disk.path().display().to_string(), disk.free_bytes(self.driver).unwrap_or(0))
-        });
+        self.reporter.log(self.driver, &event, || (disk.path().display().to_string(), disk.free_bytes()));
     }
 }
 

@@ -82,12 +82,12 @@ fn input_is_bounded_per_iteration_and_fair() {
         harness.send(20, &request);
         assert!(harness.host.sent.iter().any(|(to, _)| *to == 20), "a new request overtakes the flood");
         while harness.replies() < 2_001 {
-            assert!(harness.shard.deadline(&harness.host) <= harness.now);
+            assert!(harness.shard.deadline() <= harness.now);
             let before = harness.replies();
             harness.iterate(Vec::new());
             assert!((1..=INPUT).contains(&(harness.replies() - before)));
         }
-        assert!(harness.shard.deadline(&harness.host) > harness.now && harness.host.closed.is_empty());
+        assert!(harness.shard.deadline() > harness.now && harness.host.closed.is_empty());
     }
 }
 

@@ -262,7 +262,7 @@ impl Process {
             let mut host = SimulatedHost { host_state: &mut self.host_state, io, env, now: start.clock };
             match drive_shard(shard, until, &mut host) {
                 Ok(false) => {
-                    end.deadline = end.deadline.min(shard.deadline(&host));
+                    end.deadline = end.deadline.min(shard.deadline());
                     end.is_unfinished |= io.is_unfinished();
                 }
                 Ok(true) => *has_stopped = true,
