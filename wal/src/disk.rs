@@ -4,7 +4,8 @@
 //! and aligned buffers. Formatting and recovery use the blocking [`StorageRead`] and [`Storage`] traits.
 //!
 //! All offsets and lengths are multiples of [`BLOCK_BYTES`](crate::layout::BLOCK_BYTES), as O_DIRECT
-//! requires. The driver must retry short transfers and interrupted calls itself; the log treats reported
+//! requires. Only zeros may be written at the edge of a [hole](Storage::holes), which the file system has
+//! aligned. The driver must retry short transfers and interrupted calls itself; the log treats reported
 //! errors as final.
 //!
 //! # Driving a running log
@@ -23,6 +24,7 @@
 //! delay commits.
 
 use std::fmt;
+use std::ops::Range;
 
 use lockstep_wire::{CellId, LogIndex};
 
@@ -188,8 +190,8 @@ pub enum Action {
         /// The file to create.
         file: FileName,
     },
-    /// Extends the file by writing actual zeros with O_DIRECT, not with a hole or fallocate. Need not be
-    /// durable.
+    /// Extends the file, or fills a hole, by writing actual zeros with O_DIRECT, not with fallocate. Need not
+    /// be durable.
     WriteZeros {
         /// The file to write.
         file: FileName,
@@ -334,6 +336,21 @@ pub trait Storage: StorageRead {
     ///
     /// Fails if the file is missing, the disk is full or the write fails.
     fn write_durable(&mut self, file: FileName, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
+
+    /// Performs an [`Action::WriteZeros`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing, the disk is full or the write fails.
+    fn write_zeros(&mut self, file: FileName, offset: u64, len: usize) -> Result<(), DiskError>;
+
+    /// Lists the byte ranges of the file to which nothing was written, in ascending order. They are aligned to
+    /// the file system's blocks, which may be smaller than the log's.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is missing, or on an I/O error.
+    fn holes(&mut self, file: FileName) -> Result<Vec<Range<u64>>, DiskError>;
 
     /// Syncs the file (fsync). Recovery calls this first, because after a kill, readable data may not be
     /// durable yet.

@@ -25,6 +25,7 @@ mod decision;
 pub mod disk;
 mod error;
 mod format;
+mod holes;
 pub mod layout;
 mod log;
 #[cfg(feature = "memory")]

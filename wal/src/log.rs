@@ -18,6 +18,7 @@ use crate::catalog::{Catalog, Position};
 use crate::catch_up::CatchUp;
 use crate::disk::{Action, DiskDone, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence, ShardId};
 use crate::error::Damage;
+use crate::holes::Holes;
 use crate::layout::{BATCH_BYTES_MAX, BLOCK_BYTES, PAYLOAD_BYTES_MAX, STAGED_BYTES_MAX};
 use crate::preallocation::Preallocator;
 use crate::record::{Lsn, Record};
@@ -129,6 +130,7 @@ pub(crate) struct Recovered {
     pub(crate) last_lsn: Lsn,
     pub(crate) announced_oldest: SegmentSequence,
     pub(crate) spares: usize,
+    pub(crate) holes: Holes,
     pub(crate) snapshots: Snapshots,
 }
 
@@ -151,7 +153,7 @@ impl Log {
             tail: recovered.tail,
             commit: None,
             announced_oldest: recovered.announced_oldest,
-            preallocator: Preallocator::with_spares(recovered.spares),
+            preallocator: Preallocator::new(recovered.spares, recovered.holes),
             catch_up: CatchUp::default(),
             snapshots: recovered.snapshots,
             last_op_id: 0,
@@ -366,6 +368,9 @@ impl Log {
             return None;
         }
         let extent_bytes = if fits { batch_bytes } else { BLOCK_BYTES };
+        if self.preallocator.holes.overlap(self.tail.position, extent_bytes) {
+            return None;
+        }
         let op = self.next_op(
             Lane::Commit,
             Action::Write { file: self.segment_file(segment), offset, len: extent_bytes },

@@ -12,6 +12,7 @@ mod fault;
 mod inode;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 pub use corruption::Corruption;
 pub use fault::{Fault, FaultRates};
@@ -137,9 +138,7 @@ impl MemoryDisk {
                 log.fill(op.id, &mut bytes);
             }
             Action::WriteZeros { offset, len, .. } => {
-                assert_aligned(offset, len);
-                assert!(len <= ZERO_CHUNK_BYTES, "zero-fill write is too large");
-                bytes.resize(len, 0);
+                bytes = zeros(offset, len);
             }
             Action::Read { offset, len, .. } => assert_aligned(offset, len),
             Action::Create { .. }
@@ -284,9 +283,15 @@ impl MemoryDisk {
         self.inodes.get_mut(number).ok_or(DiskError::NotFound)
     }
 
-    /// Total size of all files.
+    /// Turns the zeros of every file into holes, as a sparse copy to a file system with blocks of `block_bytes`
+    /// does.
+    pub fn make_sparse(&mut self, block_bytes: usize) {
+        self.inodes.values_mut().for_each(|inode| inode.make_sparse(block_bytes));
+    }
+
+    /// The space that all files occupy.
     pub fn used_bytes(&self) -> u64 {
-        self.names.values().filter_map(|number| self.inodes.get(number)).map(|inode| inode.bytes).sum()
+        self.names.values().filter_map(|number| self.inodes.get(number)).map(Inode::allocated_bytes).sum()
     }
 
     fn write_with(
@@ -327,9 +332,8 @@ impl MemoryDisk {
     }
 
     fn has_space(&mut self, file: FileName, offset: u64, len: usize) -> Result<bool, DiskError> {
-        let end = offset + len as u64;
-        let extension = end.saturating_sub(self.inode(file)?.bytes);
-        Ok(extension == 0 || self.used_bytes().saturating_add(extension) <= self.capacity_bytes)
+        let needed = self.inode(file)?.bytes_needed(offset, len);
+        Ok(needed == 0 || self.used_bytes().saturating_add(needed) <= self.capacity_bytes)
     }
 
     fn create_or_truncate(&mut self, file: FileName) {
@@ -468,6 +472,18 @@ impl Storage for MemoryDisk {
         Ok(())
     }
 
+    fn write_zeros(&mut self, file: FileName, offset: u64, len: usize) -> Result<(), DiskError> {
+        self.spend_change()?;
+        if !self.has_space(file, offset, len)? {
+            return Err(DiskError::NoSpace);
+        }
+        self.inode(file).map(|inode| inode.write(offset, &zeros(offset, len), || true))
+    }
+
+    fn holes(&mut self, file: FileName) -> Result<Vec<Range<u64>>, DiskError> {
+        self.inode(file).map(|inode| inode.holes())
+    }
+
     fn sync(&mut self, file: FileName) -> Result<(), DiskError> {
         self.spend_change()?;
         self.inode(file).map(|inode| inode.sync())
@@ -517,6 +533,15 @@ fn apply(names: &mut BTreeMap<FileName, u64>, change: NameChange) {
             names.remove(&file);
         }
     }
+}
+
+fn zeros(offset: u64, len: usize) -> Vec<u8> {
+    assert!(len <= ZERO_CHUNK_BYTES, "zero-fill write is too large");
+    assert!(
+        offset.is_multiple_of(SECTOR_BYTES as u64) && len.is_multiple_of(SECTOR_BYTES),
+        "zero-fill write of {len} bytes at offset {offset} is not sector-aligned"
+    );
+    vec![0; len]
 }
 
 fn assert_aligned(offset: u64, len: usize) {

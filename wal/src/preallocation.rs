@@ -8,6 +8,8 @@
 //! commit path can use it without extra I/O. A segment is released only when no cell needs its entries, all
 //! carried records are durable in later segments, and a durable batch has announced a later `oldest_needed`.
 //!
+//! Before any of that, this lane fills the [holes](crate::holes) for which recovery found no space.
+//!
 //! The driver throttles the background lane, and the caller triggers retries after an [`AllocationError`].
 
 use std::ops::Range;
@@ -15,12 +17,14 @@ use std::ops::Range;
 use lockstep_wire::mutant;
 
 use crate::disk::{Action, DiskError, DiskOp, FileName, Lane, OpId, SegmentSequence};
+use crate::holes::{Fill, Holes};
 use crate::layout::{BLOCK_BYTES, RETIRED_SEGMENTS_MAX, SPARE_SEGMENTS, ZERO_CHUNK_BYTES};
 use crate::log::{Failure, Log};
 use crate::superblock::SegmentHeader;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
+    FillHole(Fill),
     CreateStaging,
     FillZeros {
         offset: u64,
@@ -49,16 +53,18 @@ pub enum AllocationError {
 #[derive(Debug, Default)]
 pub(crate) struct Preallocator {
     spares: usize,
+    pub(crate) holes: Holes,
     step: Option<Step>,
     in_flight: Option<OpId>,
-    /// Why the last segment could not be allocated, until all spares are ready again.
+    /// Why the last segment could not be allocated, until all spares are ready again, and no hole is left.
     blocked_by: Option<AllocationError>,
     should_retry: bool,
 }
 
 impl Preallocator {
-    pub(crate) fn with_spares(spares: usize) -> Preallocator {
-        Preallocator { spares, ..Preallocator::default() }
+    pub(crate) fn new(spares: usize, holes: Holes) -> Preallocator {
+        let blocked_by = holes.next_fill().map(|_| AllocationError::NoSpace);
+        Preallocator { spares, holes, blocked_by, ..Preallocator::default() }
     }
 
     pub(crate) fn spares(&self) -> usize {
@@ -111,6 +117,15 @@ impl Log {
         self.preallocator.spares
     }
 
+    /// Whether commits may soon have to wait for the background lane, which the driver should then not delay.
+    pub fn is_preallocation_urgent(&self) -> bool {
+        self.preallocator.spares == 0 || self.has_holes()
+    }
+
+    fn has_holes(&self) -> bool {
+        self.preallocator.holes.next_fill().is_some()
+    }
+
     /// The oldest segment, if it should be recycled or removed now. It may still hold carried records.
     pub(crate) fn segment_to_vacate(&self) -> Option<SegmentSequence> {
         if self.preallocator.step.is_some() {
@@ -140,13 +155,19 @@ impl Log {
     }
 
     fn choose_step(&mut self) -> Option<Step> {
+        if let Some(fill) = self.preallocator.holes.next_fill()
+            && self.preallocator.should_retry
+        {
+            return Some(Step::FillHole(fill));
+        }
         let wants_spare = self.preallocator.spares < SPARE_SEGMENTS;
         if let Some(segment) = self.segment_to_vacate() {
             if self.can_drop(segment) {
                 if self.catalog.drop_oldest() {
                     self.snapshots.schedule_sweep();
                 }
-                return Some(if wants_spare {
+                let has_holes = self.preallocator.holes.forget(segment);
+                return Some(if wants_spare && !has_holes {
                     Step::RenameRetired(segment)
                 } else {
                     Step::RemoveRetired(segment)
@@ -180,6 +201,7 @@ impl Log {
         let staging = FileName::Staging { shard: self.shard };
         let spare = self.segment_file(self.spare_sequence());
         let action = match self.preallocator.step? {
+            Step::FillHole(fill) => fill.action(self.shard),
             Step::CreateStaging => {
                 self.preallocator.should_retry = false;
                 Action::Create { file: staging }
@@ -212,11 +234,23 @@ impl Log {
     pub(crate) fn on_preallocation_done(&mut self, result: Result<(), DiskError>) {
         self.preallocator.in_flight = None;
         let step = self.preallocator.step.expect("an operation in flight has its step");
-        if let Err(error) = result {
-            self.on_preallocation_error(step, error);
-            return;
+        match result {
+            Ok(()) => self.advance_preallocation(step),
+            Err(error) => self.on_preallocation_error(step, error),
         }
+        if self.is_allocation_blocked() && self.preallocator.spares >= SPARE_SEGMENTS && !self.has_holes() {
+            self.preallocator.blocked_by = None;
+            self.preallocator.should_retry = false;
+            self.update_snapshot_interval(0);
+        }
+    }
+
+    fn advance_preallocation(&mut self, step: Step) {
         self.preallocator.step = match step {
+            Step::FillHole(fill) => {
+                self.preallocator.holes.on_filled(fill);
+                None
+            }
             Step::CreateStaging => Some(Step::FillZeros { offset: 0 }),
             Step::FillZeros { offset } => {
                 let offset = (offset + ZERO_CHUNK_BYTES as u64).min(self.superblock.segment_bytes);
@@ -232,10 +266,6 @@ impl Log {
             Step::SyncDirectory => Some(Step::WriteHeader),
             Step::WriteHeader => {
                 self.preallocator.spares += 1;
-                if self.is_allocation_blocked() && self.preallocator.spares == SPARE_SEGMENTS {
-                    self.preallocator.blocked_by = None;
-                    self.update_snapshot_interval(0);
-                }
                 // One segment succeeded, so try the next immediately.
                 self.preallocator.should_retry = self.is_allocation_blocked();
                 None
@@ -249,6 +279,12 @@ impl Log {
     /// fatal.
     fn on_preallocation_error(&mut self, step: Step, error: DiskError) {
         let file = match step {
+            Step::FillHole(Fill::Zeros { .. }) if error == DiskError::NoSpace => {
+                self.preallocator.should_retry = false;
+                self.preallocator.step = None;
+                return;
+            }
+            Step::FillHole(fill) => Some(fill.file(self.shard)),
             // A rename needs space if the directory must grow.
             Step::CreateStaging | Step::FillZeros { .. } | Step::RenameStaging
                 if error == DiskError::NoSpace =>

@@ -2,9 +2,10 @@
 //!
 //! Recovery modifies nothing until the whole log has been verified. It then zeroes any torn write, repairs
 //! the headers of spares, and removes staging files and unretained snapshots. These steps are idempotent and
-//! need no free space. `decision` classifies damage.
+//! need no free space. Last, it fills the segments' holes, as far as there is space. `decision` classifies damage.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
 
 use lockstep_wire::{CellId, CellSet, SnapshotId};
 
@@ -12,6 +13,7 @@ use crate::batch::{Remains, claimed_extent_bytes};
 use crate::catalog::Catalog;
 use crate::disk::{DiskError, FileName, SegmentSequence, ShardId, Storage, StorageRead};
 use crate::error::RecoveryError;
+use crate::holes::Holes;
 use crate::layout::{BATCH_BYTES_MAX, BLOCK_BYTES};
 use crate::log::{Log, Recovered};
 use crate::record::Lsn;
@@ -192,12 +194,14 @@ impl Log {
         zero_after_tail(storage, superblock, shard, &scan)?;
         let spares = repair_spares(storage, superblock, shard, &scan)?;
         let stored = prune_snapshots(storage, &mut scan.catalog)?;
+        let holes = Holes::fill_all(storage, shard, scan.tail.position)?;
         let recovered = Recovered {
             catalog: scan.catalog,
             tail: scan.tail,
             last_lsn: scan.last_lsn,
             announced_oldest: scan.announced_oldest,
             spares,
+            holes,
             snapshots: Snapshots::with_stored(stored),
         };
         let mut log = Log::from_recovered(*superblock, shard, salt, recovered);
@@ -239,11 +243,21 @@ fn zero_after_tail(
     let left = superblock.segment_bytes - offset;
     let mut extent = vec![0; usize::try_from(left).map_or(BATCH_BYTES_MAX, |left| left.min(BATCH_BYTES_MAX))];
     storage.read(file, offset, &mut extent).map_err(RecoveryError::disk(Some(file)))?;
-    if extent.iter().any(|byte| *byte != 0) {
-        extent.fill(0);
-        storage.write_durable(file, offset, &extent).map_err(RecoveryError::disk(Some(file)))?;
+    if extent.iter().all(|byte| *byte == 0) {
+        return Ok(());
     }
-    Ok(())
+    // Skip the holes, for which the disk may have no space.
+    let end = offset + extent.len() as u64;
+    let holes = storage.holes(file).map_err(RecoveryError::disk(Some(file)))?;
+    let mut from = offset;
+    for hole in holes.into_iter().chain(iter::once(end..end)) {
+        let len = usize::try_from(hole.start.min(end).saturating_sub(from)).expect("within the extent");
+        if len > 0 {
+            storage.write_zeros(file, from, len).map_err(RecoveryError::disk(Some(file)))?;
+        }
+        from = from.max(hole.end);
+    }
+    storage.sync(file).map_err(RecoveryError::disk(Some(file)))
 }
 
 /// Turns the segments after the tail into spares and removes unusable ones. Returns the number of spares.
@@ -258,15 +272,13 @@ fn repair_spares(
     let mut removed_any = scan.has_staging;
     for spare in &scan.spares {
         let file = FileName::Segment { shard, sequence: spare.sequence };
-        if spare.sequence != expected || spare.bytes != superblock.segment_bytes {
+        let is_usable = spare.sequence == expected
+            && spare.bytes == superblock.segment_bytes
+            && (spare.has_header || write_header(storage, superblock, shard, spare.sequence)?);
+        if !is_usable {
             storage.remove(file).map_err(RecoveryError::disk(Some(file)))?;
             removed_any = true;
             continue;
-        }
-        if !spare.has_header {
-            let mut block = [0; BLOCK_BYTES];
-            SegmentHeader::new(superblock, shard, spare.sequence).encode(&mut block);
-            storage.write_durable(file, 0, &block).map_err(RecoveryError::disk(Some(file)))?;
         }
         ready += 1;
         expected = expected.next();
@@ -279,6 +291,22 @@ fn repair_spares(
         storage.sync_directory().map_err(RecoveryError::disk(None))?;
     }
     Ok(ready)
+}
+
+/// Returns `false` if the header's block is a hole, and the disk is full.
+fn write_header(
+    storage: &mut dyn Storage,
+    superblock: &Superblock,
+    shard: ShardId,
+    sequence: SegmentSequence,
+) -> Result<bool, RecoveryError> {
+    let file = FileName::Segment { shard, sequence };
+    let mut block = [0; BLOCK_BYTES];
+    SegmentHeader::new(superblock, shard, sequence).encode(&mut block);
+    match storage.write_durable(file, 0, &block) {
+        Err(DiskError::NoSpace) => Ok(false),
+        result => result.map(|()| true).map_err(RecoveryError::disk(Some(file))),
+    }
 }
 
 /// Removes unretained and partly written snapshots of this log's cells, and returns the remaining files. A

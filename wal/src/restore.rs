@@ -91,7 +91,7 @@ impl BlockingDisk<'_> {
                 log.fill(op.id, &mut bytes);
                 storage.write_durable(file, offset, &bytes)?;
             }
-            Action::WriteZeros { file, offset, len } => storage.write_durable(file, offset, &vec![0; len])?,
+            Action::WriteZeros { file, offset, len } => storage.write_zeros(file, offset, len)?,
             Action::Create { file } => match storage.create(file) {
                 Err(DiskError::AlreadyExists) => {
                     storage.remove(file)?;

@@ -273,9 +273,7 @@ impl ShardLog {
         self.check_space(now, host);
         while let Some(op) = self.log.poll_op() {
             let due = match op.lane {
-                // Pace only while a spare segment is ready. Otherwise the next rotation would wait for this
-                // work.
-                Lane::Background if self.log.spare_segments() > 0 => match op.action {
+                Lane::Background if !self.log.is_preallocation_urgent() => match op.action {
                     Action::WriteZeros { .. } => now + ZERO_FILL_PAUSE,
                     _ => now + BACKGROUND_PAUSE,
                 },

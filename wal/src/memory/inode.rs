@@ -3,7 +3,8 @@
 //! Sectors without an undo entry are durable. All-zero sectors are not stored, so zero-filled segments are
 //! cheap.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use crate::layout::SECTOR_BYTES;
 
@@ -25,6 +26,8 @@ pub(super) struct Inode {
     sectors: BTreeMap<u64, Sector>,
     /// The last durable contents of each dirty sector. `None` means all zeros.
     undo: BTreeMap<u64, Option<Sector>>,
+    /// The sectors that occupy no space.
+    holes: BTreeSet<u64>,
 }
 
 impl Inode {
@@ -51,8 +54,43 @@ impl Inode {
             let old =
                 if is_zero { self.sectors.remove(&number) } else { self.sectors.insert(number, sector) };
             self.undo.entry(number).or_insert(old);
+            self.holes.remove(&number);
             self.bytes = self.bytes.max((number + 1) * SECTOR_BYTES as u64);
         }
+    }
+
+    /// Deallocates each aligned unit of `unit_bytes` that holds only zeros.
+    pub(super) fn make_sparse(&mut self, unit_bytes: usize) {
+        let unit = unit_bytes / SECTOR_BYTES;
+        for first in (0..self.bytes / SECTOR_BYTES as u64).step_by(unit) {
+            let numbers = first..first + unit as u64;
+            if self.sectors.range(numbers.clone()).next().is_none() {
+                self.holes.extend(numbers);
+            }
+        }
+    }
+
+    pub(super) fn holes(&self) -> Vec<Range<u64>> {
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        for start in self.holes.iter().map(|number| number * SECTOR_BYTES as u64) {
+            let end = start + SECTOR_BYTES as u64;
+            match ranges.last_mut() {
+                Some(last) if last.end == start => last.end = end,
+                _ => ranges.push(start..end),
+            }
+        }
+        ranges
+    }
+
+    pub(super) fn allocated_bytes(&self) -> u64 {
+        self.bytes - (self.holes.len() * SECTOR_BYTES) as u64
+    }
+
+    /// The space that a write would allocate.
+    pub(super) fn bytes_needed(&self, offset: u64, len: usize) -> u64 {
+        let end = offset + len as u64;
+        let holes = self.holes.range(offset / SECTOR_BYTES as u64..end / SECTOR_BYTES as u64).count();
+        end.saturating_sub(self.bytes) + (holes * SECTOR_BYTES) as u64
     }
 
     pub(super) fn make_durable(&mut self, offset: u64, len: usize) {

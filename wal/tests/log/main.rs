@@ -5,6 +5,7 @@ mod catch_up;
 mod damage;
 mod formatting;
 mod harness;
+mod holes;
 mod last_batch;
 mod limits;
 mod model;

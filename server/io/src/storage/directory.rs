@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_wal::disk::{DiskError, FileName, Storage, StorageRead};
 use lockstep_wal::layout::BLOCK_BYTES;
-use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags};
+use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags, SeekFrom};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::{disk_error, open_or_buffered};
@@ -243,6 +244,38 @@ impl Storage for DataDirectory {
             done += len;
         }
         Ok(())
+    }
+
+    fn write_zeros(&mut self, file: FileName, offset: u64, len: usize) -> Result<(), DiskError> {
+        let (fd, bounce) = self.file(file)?;
+        bounce.fill(0);
+        let mut done = 0;
+        while done < len {
+            let want = (len - done).min(bounce.len());
+            match retry(|| rustix::io::pwrite(fd, &bounce[..want], offset + done as u64))? {
+                0 => return Err(DiskError::Io(libc::EIO)),
+                written => done += written,
+            }
+        }
+        Ok(())
+    }
+
+    fn holes(&mut self, file: FileName) -> Result<Vec<Range<u64>>, DiskError> {
+        let (fd, _) = self.file(file)?;
+        let len = retry(|| rustix::fs::seek(fd, SeekFrom::End(0)))?;
+        // ENXIO means that the rest of the file has nothing of that kind.
+        let seek = |to| match retry(|| rustix::fs::seek(fd, to)) {
+            Err(DiskError::Io(libc::ENXIO)) => Ok(len),
+            result => result,
+        };
+        let mut holes = Vec::new();
+        let mut start = seek(SeekFrom::Hole(0))?;
+        while start < len {
+            let end = seek(SeekFrom::Data(start))?;
+            holes.push(start..end);
+            start = seek(SeekFrom::Hole(end))?;
+        }
+        Ok(holes)
     }
 
     fn sync(&mut self, file: FileName) -> Result<(), DiskError> {

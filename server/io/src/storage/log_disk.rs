@@ -308,7 +308,7 @@ impl LogDisk {
                 driver.write(
                     file,
                     zeros,
-                    transferred..len,
+                    0..len - transferred,
                     offset + transferred as u64,
                     Durability::Volatile,
                     token,
@@ -396,7 +396,10 @@ impl LogDisk {
                 running.transferred += count;
                 if running.transferred == len {
                     Outcome::Done(Ok(()))
-                } else if running.transferred.is_multiple_of(BLOCK_BYTES) {
+                } else if running.transferred.is_multiple_of(BLOCK_BYTES)
+                    // If a disk with smaller blocks has just filled up, the next write says so.
+                    || matches!(running.op.action, Action::WriteZeros { .. })
+                {
                     Outcome::Continue
                 } else {
                     // The remainder is unaligned, so O_DIRECT cannot transfer it.

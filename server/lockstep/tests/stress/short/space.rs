@@ -216,6 +216,51 @@ fn full_disk_rejects_new_work_keeps_holds_and_recovers() {
 }
 
 #[test]
+fn sparse_copy_regains_its_reserve() {
+    let mut cluster = Cluster::format(1, SINGLE_CELL, "");
+    let disk = match SmallDisk::mount(&cluster.directory.path().canonicalize().expect("the path exists")) {
+        Ok(disk) => disk,
+        Err(reason) => return lockstep_local::skip(format!("cannot mount a small disk ({reason})")),
+    };
+    let cli = Cli::of(&cluster);
+    cluster.start_all();
+    let endpoints = cluster.endpoints();
+    let connect = || leader(&endpoints, CELL, WAIT_TIMEOUT);
+    let mut holder = RawSession::open(&mut connect(), "holder", 60_000);
+    let token = holder.lock(&mut connect(), HELD, b"");
+    cluster.kill(0);
+    cli.write("node-1.toml", &cli.read("node-1.toml").replace("data-1", "disk/data"));
+    for is_full_at_start in [false, true] {
+        let mut copy = cli.command("cp");
+        assert!(
+            copy.args(["-a", "--sparse=always", "data-1"]).arg(disk.file("data")).status().unwrap().success()
+        );
+        if is_full_at_start {
+            disk.fill();
+        }
+        let mut node = disk.spawn("serve --config DISK/../node-1.toml");
+        if is_full_at_start {
+            crate::cli::await_stderr(&node, "no disk space for the next WAL segment");
+            wait_until("the node reports a full disk", WAIT_TIMEOUT, || {
+                cli.run("health").contains("node 1 is out of disk space").then_some(())
+            });
+            disk.free();
+        }
+        cli.eventually("health", 0, "healthy");
+        disk.fill();
+        // Each write takes a block of the segment.
+        for _ in 0..10 {
+            cli.ok("lock /ls/space/new -- true");
+        }
+        assert_eq!(holders(&mut connect(), HELD), [(holder.id, token)]);
+        assert!(node.is_running(), "{}", node.stderr());
+        node.kill();
+        disk.free();
+        std::fs::remove_dir_all(disk.file("data")).expect("the copy is removed");
+    }
+}
+
+#[test]
 fn voter_is_not_removed_if_the_quorum_would_need_a_full_disk() {
     let mut cluster = Cluster::format(3, SINGLE_CELL, SLOW_ELECTIONS);
     let disk = match SmallDisk::mount(&cluster.directory.path().canonicalize().expect("the path exists")) {
