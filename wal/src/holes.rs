@@ -12,7 +12,7 @@ use std::ops::Range;
 use crate::catalog::Position;
 use crate::disk::{Action, DiskError, FileName, SegmentSequence, ShardId, Storage};
 use crate::error::RecoveryError;
-use crate::layout::ZERO_CHUNK_BYTES;
+use crate::layout::{BLOCK_BYTES, ZERO_CHUNK_BYTES};
 
 #[derive(Debug)]
 struct Hole {
@@ -82,8 +82,11 @@ impl Holes {
             if let FileName::Segment { shard: owner, sequence: segment } = file
                 && owner == shard
             {
-                let ranges = storage.holes(file).map_err(RecoveryError::disk(Some(file)))?;
-                holes.extend(ranges.into_iter().map(|range| Hole { segment, range }));
+                for range in storage.holes(file).map_err(RecoveryError::disk(Some(file)))? {
+                    if is_blank(storage, file, &range).map_err(RecoveryError::disk(Some(file)))? {
+                        holes.push(Hole { segment, range });
+                    }
+                }
             }
         }
         // The log reaches a hole before its tail only when it recycles that segment.
@@ -131,4 +134,20 @@ impl Holes {
         self.queue.retain(|hole| hole.segment != segment);
         self.queue.len() < before
     }
+}
+
+/// Whether the range reads as zeros. File systems have had bugs that reported data as a hole.
+fn is_blank(storage: &mut dyn Storage, file: FileName, range: &Range<u64>) -> Result<bool, DiskError> {
+    let in_chunk = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX).min(ZERO_CHUNK_BYTES);
+    let first = range.start - range.start % BLOCK_BYTES as u64;
+    let zeros = vec![0; in_chunk(range.end - first).next_multiple_of(BLOCK_BYTES)];
+    let mut chunk = zeros.clone();
+    for offset in (first..range.end).step_by(ZERO_CHUNK_BYTES) {
+        let within = in_chunk(range.start.saturating_sub(offset))..in_chunk(range.end - offset);
+        storage.read(file, offset, &mut chunk[..within.end.next_multiple_of(BLOCK_BYTES)])?;
+        if chunk[within.clone()] != zeros[within] {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }

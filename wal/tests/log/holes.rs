@@ -54,6 +54,16 @@ fn recovery_fills_the_holes_and_changes_no_contents() {
 }
 
 #[test]
+fn data_that_is_reported_as_a_hole_is_kept() {
+    let mut harness = copied(1, BLOCK_BYTES);
+    let spare = segment(harness.inspect().unwrap().newest.0 + 1);
+    harness.disk.corrupt(spare, SEGMENT_BYTES_MIN - 1, 7);
+    assert_eq!(harness.disk.holes(spare).unwrap().last().unwrap().end, SEGMENT_BYTES_MIN);
+    harness.reopen().unwrap();
+    assert_eq!(harness.content(spare).last(), Some(&7));
+}
+
+#[test]
 fn commits_wait_for_space_instead_of_failing() {
     for block_bytes in BLOCK_SIZES {
         let mut harness = copied(1, block_bytes);
