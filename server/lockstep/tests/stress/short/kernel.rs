@@ -1,11 +1,11 @@
 //! What the simulator's disk assumes about the kernel, checked with loop devices and cgroups. Needs root.
 
 use std::fs::File;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lockstep_io::{Backend, probe};
+use lockstep_io::{AlignedBuf, Backend, probe};
 use lockstep_local::{skip, skip_unless};
 use lockstep_node::locations::DIRECTORY_FILE;
 use lockstep_wal::disk::{FileName, SegmentSequence, ShardId};
@@ -18,6 +18,7 @@ use crate::log::recycle_wal;
 use crate::nodes::{configure, connect, kill_all, stop};
 use crate::process::{Process, SINGLE_CELL, Signal, format};
 use crate::support::filler::Filler;
+use crate::support::session::RawSession;
 use crate::support::tls::SLOW_ELECTIONS;
 use crate::volume::{Undo, Volume};
 use crate::{WAIT_TIMEOUT, directory, wait_until};
@@ -156,6 +157,57 @@ fn pending_write_outlasts_sigkill_on_epoll() {
 #[test]
 fn pending_write_outlasts_sigterm_on_epoll() {
     pending_write_keeps_the_directory_locked(Backend::Epoll, Signal::TERM);
+}
+
+/// Keeps the queue of the volume's device full of writes while `action` runs. The volume's image is on `host`.
+fn with_full_queue(volume: &Volume, host: &Volume, action: impl FnOnce()) {
+    let device = volume.path.metadata().unwrap().dev();
+    let device = format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+    let read = |file: &str| -> usize {
+        let text = std::fs::read_to_string(format!("{device}/{file}")).unwrap();
+        text.split_whitespace().map(|number| number.parse::<usize>().unwrap()).sum()
+    };
+    let slots = read("queue/nr_requests");
+    // The writes leave gaps, so that the kernel cannot merge them.
+    let path = volume.path.join("neighbour");
+    std::fs::write(&path, vec![1; 4 * slots * BLOCK_BYTES]).unwrap();
+    let file = File::options().write(true).custom_flags(libc::O_DIRECT).open(path).unwrap();
+    rustix::fs::syncfs(&file).unwrap();
+    let block = AlignedBuf::zeroed(BLOCK_BYTES);
+    let (file, block) = (&file, &block[..]);
+    std::thread::scope(|threads| {
+        let _frozen = host.freeze();
+        for number in 0..2 * slots {
+            threads.spawn(move || file.write_all_at(block, (2 * number * BLOCK_BYTES) as u64).unwrap());
+        }
+        wait_until("the queue is full", WAIT_TIMEOUT, || (read("inflight") >= slots).then_some(()));
+        action();
+    });
+}
+
+/// With `lazytime`, a write changes no metadata, so the kernel would submit it on the shard's thread.
+#[test]
+fn shard_does_not_wait_for_a_full_device_queue() {
+    skip_unless!(probe::io_uring(1 << 20));
+    let root = directory();
+    let Some(host) = Volume::mount(root.path().join("host")) else {
+        return skip("needs permission to mount");
+    };
+    let volume = Volume::mount_with(host.path.join("volume"), "lazytime").expect("a nested volume");
+    let mut cluster = cluster_on(&volume, 1, "io = 'uring'");
+    cluster.start_all();
+    let spare = FileName::Segment { shard: ShardId(0), sequence: SegmentSequence(2) };
+    let spare = cluster.nodes[0].data.join(spare.to_string());
+    wait_until("the node has a spare segment", WAIT_TIMEOUT, || spare.exists().then_some(()));
+    let cli = Cli::of(&cluster);
+    let mut connection = connect(&cluster, CELL);
+    let holder = RawSession::open(&mut connection, "holder", 60_000);
+    with_full_queue(&volume, &host, || {
+        let _writer = cli.spawn("lock /ls/kernel/stuck -- true");
+        cli.eventually("health", 2, "disk stalled");
+        super::space::keep_alive(&mut connection, &holder);
+    });
+    cli.eventually("lock /ls/kernel/after -- true", 0, "");
 }
 
 /// Flips a bit in the first batch of the log on the device, behind the file system's cache.

@@ -106,7 +106,7 @@ impl SmallDisk {
 }
 
 #[track_caller]
-fn keep_alive(connection: &mut Connection, session: &RawSession) {
+pub(super) fn keep_alive(connection: &mut Connection, session: &RawSession) {
     let response = connection.call(&Request::KeepAlive(Rows::Slice(&[session.id]))).expect("no reply");
     let Reply::KeptAlive(rows) = response.reply() else { panic!("{:?}", response.reply()) };
     assert_eq!(rows.iter().map(|row| row.status).collect::<Vec<_>>(), [Status::Ok], "the session lives");
