@@ -13,7 +13,7 @@ jobs:
   nightly:
     uses: ./.github/workflows/script.yml
     with:
-      commands: bash .ci/nightly --except long-run properties latency load coverage-marks
+      commands: bash .ci/nightly --except long-run properties latency epoll load coverage-marks
       cache: nightly
       timeout-minutes: 300
       upload-on-failure: |
@@ -24,7 +24,7 @@ jobs:
   workspace:
     uses: ./.github/workflows/script.yml
     with:
-      commands: bash .ci/nightly properties latency load coverage-marks
+      commands: bash .ci/nightly properties latency epoll load coverage-marks
       cache: workspace
       timeout-minutes: 90
 
