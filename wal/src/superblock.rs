@@ -180,7 +180,7 @@ impl SegmentHeader {
         put(block, 0, &SEGMENT_MAGIC.to_le_bytes());
         put(block, 8, &FORMAT_VERSION.to_le_bytes());
         put(block, 16, &self.sequence.0.to_le_bytes());
-        put(block, 24, &(self.sequence.0 - 1).to_le_bytes());
+        put(block, 24, &self.sequence.0.wrapping_sub(1).to_le_bytes());
         put(block, 32, &self.incarnation.0);
         put(block, 48, &self.shard.0.to_le_bytes());
         put(block, 56, &self.segment_bytes.to_le_bytes());

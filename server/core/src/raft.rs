@@ -335,7 +335,12 @@ impl Raft {
     }
 
     /// Sends the messages batched during this event-loop iteration.
+    ///
+    /// # Panics
+    ///
+    /// If an [invariant](Raft::check_invariants) does not hold.
     pub fn on_end_of_iteration(&mut self, now: Time, fx: &mut Effects) {
+        self.assert_invariants();
         self.notify_removed_peers(fx);
         self.report_own_quarantine(fx);
         self.store_commit_if_due(now, fx);

@@ -209,6 +209,20 @@ fn any_missing_segment_is_rejected() {
 }
 
 #[test]
+fn segment_with_an_impossible_number_is_rejected() {
+    for number in [0, u64::MAX] {
+        let mut harness = Harness::new(1);
+        harness.entries(CELL, 1, 1..=3, 100);
+        harness.disk.remove(segment(2)).unwrap();
+        harness.disk.rename(segment(1), segment(number)).unwrap();
+        assert_eq!(
+            assert_recovery_fails(&mut harness),
+            RecoveryError::BadSegmentHeader { file: segment(number) }
+        );
+    }
+}
+
+#[test]
 fn log_with_only_spares_reports_missing_segment() {
     let mut harness = Harness::new(1);
     harness.entries(CELL, 1, 1..=3, 100);

@@ -3,8 +3,22 @@
 use super::{Raft, Role};
 
 impl Raft {
+    /// Stops the node if its state is impossible, before it sends or stores this iteration's output.
+    pub(super) fn assert_invariants(&self) {
+        // A mutant must be found by its effects, or it would say nothing about the oracles.
+        if !lockstep_wire::mutant::ENABLED
+            && let Err(invariant) = self.check_invariants()
+        {
+            panic!(
+                "cell {}: Raft's state violates the invariant \"{invariant}\", so this node stops. Report this \
+                 bug with the node's log. A restart rebuilds the state from the data directory",
+                self.config.cell
+            );
+        }
+    }
+
     /// Checks the invariants that hold between any two inputs. The simulator and Raft's tests call this after
-    /// each step, and a server never does.
+    /// each step, and a server once per iteration.
     ///
     /// # Errors
     ///

@@ -507,12 +507,7 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
     }
 
     fn on_stepped(&mut self, cell: &Cell, id: CellId, before: LogIndex) {
-        let Some(mirror) = self.host_state.mirrors.get(&id).filter(|_| !self.host_state.is_outdated) else {
-            return;
-        };
         let node = self.host_state.node;
-        let incarnation = self.host_state.incarnation;
-        self.env.checkers.on_stepped(id, node, before, cell, mirror);
         // A mutant must be found by its effects, or it would say nothing about the oracles.
         if !lockstep_wire::mutant::ENABLED
             && let Err(invariant) = cell.raft().check_invariants()
@@ -521,6 +516,11 @@ impl Observer<WireId> for SimulatedHost<'_, '_> {
                 .checkers
                 .record(violated(invariant, format!("the Raft state of cell {id} on node {node}")));
         }
+        let Some(mirror) = self.host_state.mirrors.get(&id).filter(|_| !self.host_state.is_outdated) else {
+            return;
+        };
+        let incarnation = self.host_state.incarnation;
+        self.env.checkers.on_stepped(id, node, before, cell, mirror);
         let term = cell.raft().term();
         if cell.raft().is_leader() && self.host_state.led_terms.insert(id, term) != Some(term) {
             self.env.checkers.on_leading(id, (node, incarnation), cell, mirror);

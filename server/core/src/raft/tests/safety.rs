@@ -5,7 +5,7 @@ use lockstep_wire::NodeId;
 
 use super::super::Urgency;
 use super::cluster::{Cluster, Faults};
-use crate::Span;
+use crate::{Effects, Span, Time};
 
 #[test]
 fn random_runs_are_safe_and_live() {
@@ -151,9 +151,12 @@ fn heal_and_check_progress(cluster: &mut Cluster, seed: u64) {
 }
 
 #[test]
-fn invariants_detect_a_commit_index_beyond_the_log() {
+#[should_panic(
+    expected = "violates the invariant \"the commit index is within the log\", so this node stops"
+)]
+fn commit_index_beyond_the_log_stops_the_node() {
     let mut cluster = Cluster::serving(3, 1);
     let raft = cluster.members[0].raft.as_mut().unwrap();
     raft.committed = raft.last_index().next();
-    assert_eq!(raft.check_invariants(), Err("the commit index is within the log"));
+    raft.on_end_of_iteration(Time(0), &mut Effects::new());
 }
