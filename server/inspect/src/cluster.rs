@@ -1,14 +1,16 @@
 //! Discovers a cluster from its endpoints, and queries its cells.
 
 use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lockstep_client::admin::{cluster_at, members_of};
+use lockstep_client::admin::{first_to_answer, members_of};
 use lockstep_client::{Client, Config, Credentials, Error};
 use lockstep_wire::{CellId, ClusterId};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::answers::Answers;
 use crate::text::pluralize;
 
 /// The shortest useful timeout.
@@ -35,6 +37,8 @@ pub struct Cluster {
     pub cells: u16,
     /// Called if discovery or a connection has had no response for 2 s. The attempt continues.
     pub on_silence: Option<fn(&Cluster)>,
+    /// The nodes that have answered so far. All copies share it.
+    pub answers: Arc<Mutex<Answers>>,
 }
 
 impl Cluster {
@@ -48,16 +52,22 @@ impl Cluster {
         Cluster { timeout, on_silence: None, ..self.clone() }
     }
 
+    /// Locks the record of the nodes that have answered so far.
+    pub fn answers(&self) -> MutexGuard<'_, Answers> {
+        self.answers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Discovers the cluster id and cell count, and returns the selected cells.
     ///
     /// # Errors
     ///
     /// Fails if no endpoint responds, or cell `only` does not exist.
     pub async fn discover(&mut self, only: Option<u16>) -> Result<Vec<CellId>, Error> {
-        let request = cluster_at(&self.endpoints, self.expected_id, self.timeout, &self.credentials);
-        let info = self.contact(request).await?;
+        let request = first_to_answer(&self.endpoints, self.expected_id, self.timeout, &self.credentials);
+        let (endpoint, info) = self.contact(request).await?;
         self.id = info.cluster;
         self.cells = info.cells;
+        self.answers().on_discovery(&endpoint, info);
         select_cells(self.cells, only)
     }
 
@@ -95,11 +105,11 @@ impl Cluster {
             });
         }
         while let Some(reply) = queries.join_next().await {
-            if let Ok(Some((other, endpoint))) = reply
-                && other != self.id
-            {
+            let Ok(Some((other, endpoint))) = reply else { continue };
+            if other != self.id {
                 return Some(format!("{endpoint} is in cluster {other}, others are in {}", self.id));
             }
+            self.answers().on_answer(&endpoint);
         }
         None
     }

@@ -1,11 +1,13 @@
 //! Cluster health, for `lockstep health` and the dashboard.
 //!
-//! The findings are a pure function of the members' status replies. The most severe one determines the state.
+//! The findings are a pure function of the members' status replies, and of which nodes have answered any query.
+//! The most severe one determines the state.
 
 mod cell;
 mod kind;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use lockstep_client::Error;
 use lockstep_client::admin::{MemberInfo, StatusInfo};
@@ -15,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use self::kind::Kind;
 use crate::activity::CellActivity;
+use crate::answers::Answers;
 use crate::cluster::{CONCURRENT_CELLS_MAX, Cluster, query_cells};
 use crate::status::nodes::{Node, SilentNode};
 use crate::status::{self, StatusReplies};
@@ -31,7 +34,7 @@ pub enum HealthState {
     Healthy,
     /// All cells grant locks, but a problem needs attention.
     Degraded,
-    /// A running node has refused the caller, or sent a reply that cannot be decoded.
+    /// A running node has refused the caller, sent a reply that cannot be decoded, or answered too late.
     Unknown,
     /// At least one cell cannot grant locks.
     Unavailable,
@@ -75,7 +78,7 @@ struct Finding {
 impl Finding {
     /// Returns a finding that is worse than a degradation, and names no node.
     fn severe(kind: Kind, text: String) -> Finding {
-        let is_unknown = matches!(kind, Kind::CallerRefused | Kind::ReplyNotUnderstood);
+        let is_unknown = matches!(kind, Kind::CallerRefused | Kind::ReplyNotUnderstood | Kind::TimedOut);
         let state = if is_unknown { HealthState::Unknown } else { HealthState::Unavailable };
         Finding { state, kind, node: None, cells: Vec::new(), text }
     }
@@ -84,8 +87,9 @@ impl Finding {
 /// The result of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
-    /// Number of cells checked.
-    cells: usize,
+    /// The replies of each cell that was checked.
+    cells: Arc<[(CellId, StatusReplies)]>,
+    answers: Answers,
     /// Whether the cluster was created by `restore --drill`.
     is_drill: bool,
     /// Most severe first.
@@ -118,13 +122,40 @@ impl Health {
                 ),
             )
         };
+        Health::without_cells(Finding::severe(kind, text))
+    }
+
+    /// Builds the result for a cluster that has answered other queries, but not the check's discovery.
+    pub fn timed_out() -> Health {
+        Health::without_cells(Finding::severe(Kind::TimedOut, describe_timeout("the cluster")))
+    }
+
+    fn without_cells(finding: Finding) -> Health {
         Health {
-            cells: 0,
+            cells: Arc::default(),
+            answers: Answers::default(),
             is_drill: false,
-            findings: vec![Finding::severe(kind, text)],
+            findings: vec![finding],
             nodes: Vec::new(),
             silent_nodes: Vec::new(),
         }
+    }
+
+    /// Returns the result of a check of all cells, given that these leaders have answered a client meanwhile.
+    pub fn with_leaders(&self, leaders: &[(CellId, StatusInfo)]) -> Health {
+        let mut answers = self.answers.clone();
+        for (cell, leader) in leaders {
+            if let Some((_, members)) = self.cells.iter().find(|(checked, _)| checked == cell) {
+                answers.on_client_read(*cell, leader, members);
+            }
+        }
+        if answers == self.answers {
+            return self.clone();
+        }
+        let mut health = Health { is_drill: self.is_drill, ..evaluate(&self.cells, answers) };
+        let strangers = self.findings.iter().filter(|finding| finding.kind == Kind::SeveralClusters);
+        health.findings.splice(..0, strangers.cloned());
+        health
     }
 
     /// Adds the largest user of each nearly full cell, if its leader replies and the caller may read that
@@ -167,10 +198,10 @@ impl Health {
         unavailable.dedup();
         let state = self.state().name();
         let kinds = kinds.join(", ");
-        let all = if self.cells == 1 {
+        let all = if self.cells.len() == 1 {
             "1 cell available".to_owned()
         } else {
-            format!("all {} cells available", self.cells)
+            format!("all {} cells available", self.cells.len())
         };
         let summary = match self.state() {
             HealthState::Healthy => format!("{state}: {all}"),
@@ -178,7 +209,11 @@ impl Health {
             HealthState::Unknown => format!("{state}: {kinds}"),
             HealthState::Unavailable if unavailable.is_empty() => format!("{state}: {kinds}"),
             HealthState::Unavailable => {
-                format!("{state}: {} of {}; {kinds}", unavailable.len(), pluralize(self.cells as u64, "cell"))
+                format!(
+                    "{state}: {} of {}; {kinds}",
+                    unavailable.len(),
+                    pluralize(self.cells.len() as u64, "cell")
+                )
             }
         };
         if self.is_drill { summary + " (this cluster is a restore drill)" } else { summary }
@@ -229,15 +264,18 @@ impl Health {
 pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error> {
     // Reserve 10% for process startup and exit.
     let end = Instant::now() + cluster.timeout * 9 / 10;
-    let mut cluster = cluster.with_timeout(cluster.timeout / 2);
+    let mut cluster = Cluster { answers: Arc::default(), ..cluster.with_timeout(cluster.timeout / 2) };
     let cells = match cluster.discover(only).await {
         Err(error @ Error::Unavailable { .. }) => {
-            let refusal = timeout_at(end, status::find_refusal(&cluster, CellId(0))).await;
-            return refusal
-                .ok()
-                .flatten()
-                .map(|it| Health::unreachable(&cluster.endpoints, &it))
-                .ok_or(error);
+            // A node of another cluster is no sign of life.
+            cluster.id = cluster.expected_id.unwrap_or_default();
+            let members =
+                timeout_at(end, status::query_briefly(&cluster, CellId(0))).await.unwrap_or_default();
+            return match status::refusal_in(&members) {
+                Some(refusal) => Ok(Health::unreachable(&cluster.endpoints, refusal)),
+                None if members.values().any(Result::is_ok) => Ok(Health::timed_out()),
+                None => Err(error),
+            };
         }
         result => result?,
     };
@@ -264,7 +302,8 @@ pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error
         query_cells(&cells, query),
         cluster.describe_stranger(cluster.timeout.min(status::MEMBER_TIMEOUT))
     );
-    let mut health = Health { is_drill: cluster.id.is_drill(), ..evaluate(&replies) };
+    let answers = cluster.answers().clone();
+    let mut health = Health { is_drill: cluster.id.is_drill(), ..evaluate(&replies, answers) };
     if only.is_some() {
         // The leader of another cell may save the backups.
         health.findings.retain(|finding| finding.kind != Kind::BackupOverdue);
@@ -383,20 +422,22 @@ fn quarantined(members: &StatusReplies, reason: Quarantine) -> BTreeSet<NodeId> 
 }
 
 /// Derives findings from the members' replies.
-fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
+fn evaluate(cells: &[(CellId, StatusReplies)], answers: Answers) -> Health {
     let nodes = Node::all(cells);
-    let silent_nodes = SilentNode::all(cells);
+    let silent_nodes = SilentNode::all(cells, &answers);
     let mut findings = Vec::from_iter(check_epochs(cells));
     let conflicts = check_conflicts(cells);
     if !conflicts.is_empty() {
         // The advice of other findings, such as to replace a node, could delete the newest data.
         findings.extend(conflicts);
-        return Health { cells: cells.len(), is_drill: false, findings, nodes, silent_nodes };
+        return Health { cells: cells.into(), answers, is_drill: false, findings, nodes, silent_nodes };
     }
-    let context = cell::Context::new(cells, &nodes);
+    let context = cell::Context::new(cells, &nodes, &answers);
     for (cell, members) in cells {
-        for mut finding in cell::check(members, &context) {
-            let is_same = |other: &&mut Finding| other.kind == finding.kind && other.text == finding.text;
+        for mut finding in cell::check(*cell, members, &context) {
+            let is_same = |other: &&mut Finding| {
+                other.state == finding.state && other.kind == finding.kind && other.text == finding.text
+            };
             match findings.iter_mut().find(is_same) {
                 Some(other) if other.cells.contains(cell) => {}
                 Some(other) => other.cells.push(*cell),
@@ -409,7 +450,7 @@ fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
     }
     findings.extend(check_backup_schedule(cells));
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.state));
-    Health { cells: cells.len(), is_drill: false, findings, nodes, silent_nodes }
+    Health { cells: cells.into(), answers, is_drill: false, findings, nodes, silent_nodes }
 }
 
 /// Returns the next step for a member whose directory is empty, for `health` and for the node's own log.
@@ -423,6 +464,13 @@ pub fn advise_empty_member(member: &MemberInfo, options: &str) -> String {
     format!(
         "if it is a target of `cells move`, rerun that move. Otherwise, if its data is lost, do not replace \
          it: run `lockstep members remove {node}{options}`, and then rerun the command that added it"
+    )
+}
+
+fn describe_timeout(subject: &str) -> String {
+    format!(
+        "the check timed out waiting for {subject}, which is running; repeat the check, and if this lasts, \
+         look at the host's load and at client connectivity"
     )
 }
 

@@ -4,6 +4,7 @@
 //! nothing.
 
 pub mod activity;
+pub mod answers;
 pub mod cluster;
 pub mod groups;
 pub mod health;

@@ -230,6 +230,7 @@ async fn query_until(
     while let Some(reply) = in_flight.join_next().await {
         let (address, reply) = reply.expect("query task panicked or was cancelled");
         listed_members(&reply).into_iter().for_each(|member| query(member, &mut in_flight));
+        cluster.answers().on_status(&address, &reply);
         replies.insert(address, reply);
         if is_enough(&replies) {
             break;
@@ -358,8 +359,13 @@ pub async fn diagnose_cell(cluster: &Cluster, cell: CellId, error: Error) -> Err
 
 /// Briefly queries a cell's members and, if it has no leader or is stalled, explains why.
 async fn diagnose_outage(cluster: &Cluster, cell: CellId) -> Option<String> {
+    outage_reason(&query_briefly(cluster, cell).await)
+}
+
+/// Like [`query`], with a short timeout, and only until a node claims to lead.
+pub(crate) async fn query_briefly(cluster: &Cluster, cell: CellId) -> StatusReplies {
     let quick = cluster.with_timeout(cluster.timeout.min(SHORT_TIMEOUT));
-    outage_reason(&query_until(&quick, cell, |members| leader(members).is_some()).await)
+    query_until(&quick, cell, |members| leader(members).is_some()).await
 }
 
 fn outage_reason(members: &StatusReplies) -> Option<String> {
@@ -397,12 +403,15 @@ pub(crate) fn is_refusal(error: &Error) -> bool {
 /// Briefly queries a cell's members, and returns a refusal of the caller unless the leader accepts it. A
 /// client retries through refusals, so they look like an outage.
 pub async fn find_refusal(cluster: &Cluster, cell: CellId) -> Option<Error> {
-    let quick = cluster.with_timeout(cluster.timeout.min(SHORT_TIMEOUT));
-    let members = query_until(&quick, cell, |members| leader(members).is_some()).await;
-    if leader(&members).is_some() {
+    refusal_in(&query_briefly(cluster, cell).await).cloned()
+}
+
+/// Returns a member's refusal of the caller, unless the leader has accepted the caller.
+pub(crate) fn refusal_in(members: &StatusReplies) -> Option<&Error> {
+    if leader(members).is_some() {
         return None;
     }
-    members.into_values().filter_map(Result::err).find(is_refusal)
+    members.values().filter_map(|reply| reply.as_ref().err()).find(|error| is_refusal(error))
 }
 
 /// Returns the cause of a failed query without its context.

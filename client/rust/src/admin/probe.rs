@@ -115,10 +115,24 @@ pub async fn cluster_at(
     timeout: Duration,
     credentials: &Credentials,
 ) -> Result<NodeInfo, Error> {
+    first_to_answer(endpoints, cluster, timeout, credentials).await.map(|(_, node)| node)
+}
+
+/// Like [`cluster_at`], but also returns the endpoint that has answered.
+///
+/// # Errors
+///
+/// Fails like [`cluster_at`].
+pub async fn first_to_answer(
+    endpoints: &[String],
+    cluster: Option<ClusterId>,
+    timeout: Duration,
+    credentials: &Credentials,
+) -> Result<(String, NodeInfo), Error> {
     let finder = Finder { host: &system()?, timeout, cluster, credentials };
     let drivers = finder.start(endpoints, None)?;
     match finder.discover(endpoints, &drivers).await {
-        Ok((_, node)) => Ok(node),
+        Ok((index, node)) => Ok((endpoints[index].clone(), node)),
         Err(error) => Err(classify_timeout(error, &drivers).await),
     }
 }

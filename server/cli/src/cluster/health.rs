@@ -14,8 +14,8 @@ use crate::output::{print, print_stderr};
 /// Prints a one-line summary, then one line per finding. Always finishes within --timeout.
 ///
 /// Exit codes: 0 healthy; 1 degraded (all cells still grant locks); 2 unavailable (a cell cannot grant locks,
-/// or no member responded); 3 unknown (invalid arguments, no such cell, a node refuses the caller, or a
-/// reply cannot be decoded).
+/// or no member responded); 3 unknown (invalid arguments, no such cell, a node refuses the caller, a reply
+/// cannot be decoded, or the check timed out).
 #[derive(Args, Debug)]
 pub struct HealthArgs {
     /// Check only this cell (default: all cells).

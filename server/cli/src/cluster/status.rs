@@ -32,11 +32,12 @@ pub(crate) async fn run(mut args: StatusArgs) -> Result<u8, Error> {
         async move { (cell, query_with_retry(&cluster, cell).await) }
     };
     let all = query_cells(&cells, query).await;
+    let answers = args.cluster.answers();
     if args.json {
-        let cells: Vec<Value> = all.iter().map(|(cell, members)| as_json(*cell, members)).collect();
+        let cells: Vec<Value> = all.iter().map(|(cell, members)| as_json(*cell, members, &answers)).collect();
         print(&json!({ "cluster": args.cluster.id.to_string(), "cells": cells }).to_string());
     } else {
-        let texts = all.iter().map(|(cell, members)| describe(*cell, members, is_brief));
+        let texts = all.iter().map(|(cell, members)| describe(*cell, members, &answers, is_brief));
         let statuses = all.iter().flat_map(|(_, members)| members.values().flatten());
         print(
             &texts

@@ -1,10 +1,11 @@
 //! `lockstep top`: the dashboard's first screen, as text.
 
 use clap::Args;
+use lockstep_client::admin::StatusInfo;
 use lockstep_client::{CellId, Error};
 use lockstep_inspect::activity::{Activity, CellActivity};
 use lockstep_inspect::cluster::query_cells;
-use lockstep_inspect::health::{self, HealthState};
+use lockstep_inspect::health::{self, Health, HealthState};
 use lockstep_inspect::status::error_cause;
 use lockstep_inspect::text::group_by_message;
 
@@ -37,7 +38,12 @@ pub struct TopArgs {
 
 pub(crate) async fn run(args: TopArgs) -> Result<u8, Error> {
     let (health, results) = tokio::join!(health::check(&args.cluster, None), read(&args));
-    let health = health?;
+    let answered = results.iter().flatten().filter_map(|(_, result)| result.as_ref().ok());
+    let leaders: Vec<_> = answered.clone().filter_map(|reply| reply.leader.clone()).collect();
+    let health = match health {
+        Err(Error::Unavailable { .. }) if answered.count() > 0 => Health::timed_out(),
+        health => health?.with_leaders(&leaders),
+    };
     if !args.json {
         // This explains any error below.
         print(&health.describe());
@@ -46,7 +52,7 @@ pub(crate) async fn run(args: TopArgs) -> Result<u8, Error> {
     let mut errors = Vec::new();
     for (cell, result) in results? {
         match result {
-            Ok(reply) => replies.push(reply),
+            Ok(reply) => replies.push(reply.activity),
             // These do not depend on the cell.
             Err(error @ (Error::Invalid { .. } | Error::Rejected { .. })) => return Err(error),
             Err(error) => errors.push((cell, error)),
@@ -70,14 +76,26 @@ pub(crate) async fn run(args: TopArgs) -> Result<u8, Error> {
     })
 }
 
-async fn read(args: &TopArgs) -> Result<Vec<(CellId, Result<CellActivity, Error>)>, Error> {
+/// What a cell's leader has answered.
+struct CellReply {
+    activity: CellActivity,
+    /// Only refines the health check, so the activity is shown without it too.
+    leader: Option<(CellId, StatusInfo)>,
+}
+
+async fn read(args: &TopArgs) -> Result<Vec<(CellId, Result<CellReply, Error>)>, Error> {
     let client = args.cluster.connect().await?;
     let cells: Vec<CellId> = (0..client.cells().await?).map(CellId).collect();
     let path = args.namespace.as_ref().map(|name| format!("/ls/{name}")).unwrap_or_default();
     let read_cell = |cell| {
         let client = client.clone();
         let path = path.clone();
-        async move { (cell, CellActivity::read(&client, cell, &path, usize::MAX).await) }
+        async move {
+            let activity = CellActivity::read(&client, cell, &path, usize::MAX);
+            let (activity, status) = tokio::join!(activity, client.status(cell));
+            let leader = status.ok().map(|status| (cell, status));
+            (cell, activity.map(|activity| CellReply { activity, leader }))
+        }
     };
     Ok(query_cells(&cells, read_cell).await)
 }

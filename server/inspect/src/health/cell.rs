@@ -12,9 +12,10 @@ use lockstep_wire::{CellId, NodeId, Quarantine, ReplicaRole};
 
 use super::kind::Kind;
 use super::{
-    Finding, HealthState, LOST_GROUP_ADVICE, advise_empty_member, explain_unreadable, is_empty_node,
-    partitioned_followers, quarantined, reply_from,
+    Finding, HealthState, LOST_GROUP_ADVICE, advise_empty_member, describe_timeout, explain_unreadable,
+    is_empty_node, partitioned_followers, quarantined, reply_from,
 };
+use crate::answers::Answers;
 use crate::status::election::Voters;
 use crate::status::nodes::Node;
 use crate::status::restore::{MixedRestore, describe_initial_states};
@@ -26,6 +27,7 @@ const START_ADVICE: &str = "start it, or repair its network";
 pub(super) struct Context<'a> {
     cells: &'a [(CellId, StatusReplies)],
     nodes: &'a [Node],
+    answers: &'a Answers,
     newest_policy: PolicyId,
     grace_left_ms: u32,
     has_all_leaders: bool,
@@ -34,7 +36,11 @@ pub(super) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    pub(super) fn new(cells: &'a [(CellId, StatusReplies)], nodes: &'a [Node]) -> Context<'a> {
+    pub(super) fn new(
+        cells: &'a [(CellId, StatusReplies)],
+        nodes: &'a [Node],
+        answers: &'a Answers,
+    ) -> Context<'a> {
         let leaders = cells.iter().filter_map(|(_, members)| status::leader(members));
         let newest_policy = leaders.clone().map(|leader| leader.policy).max().unwrap_or_default();
         // Use the same value for all cells so that their findings merge.
@@ -43,16 +49,18 @@ impl<'a> Context<'a> {
         let learners: BTreeSet<String> =
             listed.filter(|it| !it.is_voter).map(|it| it.address.clone()).collect();
         let has_all_leaders = cells.iter().all(|(_, members)| status::leader(members).is_some());
-        Context { cells, nodes, newest_policy, grace_left_ms, has_all_leaders, learners }
+        Context { cells, nodes, answers, newest_policy, grace_left_ms, has_all_leaders, learners }
     }
 }
 
 /// Returns the findings about the cell whose members sent these replies. They name no cell yet.
-pub(super) fn check(members: &StatusReplies, context: &Context<'_>) -> Vec<Finding> {
-    let Context { cells, nodes, newest_policy, grace_left_ms, has_all_leaders, ref learners } = *context;
-    let mut cell = CellFindings { findings: Vec::new(), learners };
+pub(super) fn check(id: CellId, members: &StatusReplies, context: &Context<'_>) -> Vec<Finding> {
+    let Context { cells, nodes, answers, newest_policy, grace_left_ms, has_all_leaders, ref learners } =
+        *context;
+    let mut cell = CellFindings { findings: Vec::new(), learners, timed_out: answers.timed_out(members) };
     match status::leader(members) {
         Some(leader) => cell.check_with_leader(leader, members, grace_left_ms),
+        None if answers.is_inconclusive(id, members) => cell.check_inconclusive(members),
         None if may_hide_leader(members) => cell.check_silent_addresses(members),
         None => cell.check_leaderless(members),
     }
@@ -75,6 +83,8 @@ pub(super) fn check(members: &StatusReplies, context: &Context<'_>) -> Vec<Findi
 struct CellFindings<'a> {
     findings: Vec<Finding>,
     learners: &'a BTreeSet<String>,
+    /// The running nodes that have sent no reply for this cell.
+    timed_out: BTreeSet<&'a str>,
 }
 
 impl CellFindings<'_> {
@@ -97,25 +107,47 @@ impl CellFindings<'_> {
         }
     }
 
+    /// Reports a member that has sent no reply for this cell, if it is running. Returns whether it is.
+    fn check_timeout(&mut self, address: &str, node: Option<NodeId>) -> bool {
+        let is_running = self.timed_out.contains(address);
+        let text = describe_timeout(address);
+        if is_running && !self.findings.iter().any(|finding| finding.text == text) {
+            self.degraded(Kind::TimedOut, node, text);
+        }
+        is_running
+    }
+
+    /// Reports the timeouts that leave it unknown whether the cell has a leader.
+    fn check_inconclusive(&mut self, members: &StatusReplies) {
+        if members.is_empty() {
+            self.findings.push(Finding::severe(Kind::TimedOut, describe_timeout("the cluster")));
+        }
+        let timeouts = self.timed_out.iter().map(|it| Finding::severe(Kind::TimedOut, describe_timeout(it)));
+        self.findings.extend(timeouts);
+        if members.values().flatten().any(|status| status.role != ReplicaRole::Joining) {
+            self.check_listed_members(members);
+        } else {
+            self.check_silent_addresses(members);
+        }
+    }
+
     /// Reports the nodes that sent no reply, if the leader's view of them cannot be read.
     fn check_silent_addresses(&mut self, members: &StatusReplies) {
         for (address, _) in
             members.iter().filter(|(_, reply)| matches!(reply, Err(Error::Unavailable { .. })))
         {
-            self.degraded(
-                Kind::MemberUnreachable,
-                None,
-                format!("{address} is not responding; {START_ADVICE}"),
-            );
+            if !self.check_timeout(address, None) {
+                let text = format!("{address} is not responding; {START_ADVICE}");
+                self.degraded(Kind::MemberUnreachable, None, text);
+            }
         }
     }
 
     /// Reports why the cell has no leader and which members are unreachable.
     fn check_leaderless(&mut self, members: &StatusReplies) {
-        if !members.is_empty()
-            && members
-                .values()
-                .all(|reply| matches!(reply, Err(Error::Unavailable { .. } | Error::NoData { .. })))
+        if members
+            .values()
+            .all(|reply| matches!(reply, Err(Error::Unavailable { .. } | Error::NoData { .. })))
         {
             let empty = members.iter().filter(|(_, reply)| is_empty_node(reply));
             let empty: Vec<&str> = empty.map(|(address, _)| address.as_str()).collect();
@@ -126,7 +158,8 @@ impl CellFindings<'_> {
                 );
                 return self.unavailable(Kind::GroupStateLost, text);
             }
-            let addresses = Vec::from_iter(members.keys().map(String::as_str)).join(", ");
+            let silent = members.keys().map(String::as_str).filter(|address| !empty.contains(address));
+            let addresses = Vec::from_iter(silent).join(", ");
             return self.unavailable(
                 Kind::GroupDown,
                 format!("no member responded at {addresses}; start or reconnect these nodes"),
@@ -181,7 +214,12 @@ impl CellFindings<'_> {
             let text = format!("node {node} took {:.1} s for its last WAL write", f64::from(ms) / 1e3);
             self.degraded(Kind::DiskSlow, Some(node), text);
         }
-        // Use the membership of the most up-to-date node.
+        self.check_listed_members(members);
+        self.check_joining(members);
+    }
+
+    /// Reports the members that sent no status, from the list of the most up-to-date node.
+    fn check_listed_members(&mut self, members: &StatusReplies) {
         let replies = members.values().flatten().filter(|status| status.role != ReplicaRole::Joining);
         let newest =
             replies.max_by_key(|status| (status::has_seen_bootstrap(status), status.term, status.committed));
@@ -192,13 +230,13 @@ impl CellFindings<'_> {
             } else if !member.address.is_empty()
                 && reply_from(members, member.node).is_none()
                 && !members.get(&member.address).is_some_and(is_unreadable)
+                && !self.check_timeout(&member.address, Some(member.node))
             {
                 let text =
                     format!("node {} is not responding at {}; {START_ADVICE}", member.node, member.address);
                 self.degraded(Kind::MemberUnreachable, Some(member.node), text);
             }
         }
-        self.check_joining(members);
     }
 
     /// Checks the quorum, the grace period and each member.
@@ -206,6 +244,13 @@ impl CellFindings<'_> {
         let voters = leader.members.iter().filter(|member| member.is_voter);
         let reachable: Vec<&MemberInfo> = voters.clone().filter(|member| member.is_reachable).collect();
         let has_space = |node| reply_from(members, node).is_none_or(|status| !status.is_low_on_space);
+        let is_running = |member: &&MemberInfo| {
+            member.is_reachable
+                || reply_from(members, member.node).is_some()
+                || members.get(&member.address).is_some_and(is_unreadable)
+                || self.timed_out.contains(member.address.as_str())
+        };
+        let running = voters.clone().filter(is_running).count();
         let voters = voters.count();
         let usable = reachable.iter().filter(|member| has_space(member.node)).count();
         let is_healthy = |member: &MemberInfo| {
@@ -217,9 +262,13 @@ impl CellFindings<'_> {
         let reachable = reachable.len();
         let majority = voters / 2 + 1;
         if reachable < majority {
+            let advice = if running < majority {
+                "start the other members to restore quorum"
+            } else {
+                "a majority is running, so check its load and peer connectivity"
+            };
             let text = format!(
-                "the leader (node {}) reaches only {reachable} of {voters} voters, including itself; \
-                 start the other members to restore quorum",
+                "the leader (node {}) reaches only {reachable} of {voters} voters, including itself; {advice}",
                 leader.node
             );
             self.unavailable(Kind::NoQuorum, text);
@@ -336,6 +385,8 @@ impl CellFindings<'_> {
     /// Explains why a member sent no status.
     fn check_silent_member(&mut self, member: &MemberInfo, members: &StatusReplies) {
         let MemberInfo { node, address, is_reachable, .. } = member;
+        let is_running =
+            self.check_timeout(address, Some(*node)) || members.get(address).is_some_and(is_unreadable);
         let text = match members.get(address) {
             Some(reply) if is_empty_node(reply) => {
                 // The commands affect all cells of the node, so each cell must give the same advice.
@@ -344,9 +395,9 @@ impl CellFindings<'_> {
                     format!("node {node} has an empty data directory; {}", advise_empty_member(&member, ""));
                 return self.degraded(Kind::MemberStateLost, Some(*node), text);
             }
-            // Reported by `check_unreadable`.
-            Some(reply) if is_unreadable(reply) && *is_reachable => return,
-            Some(reply) if is_unreadable(reply) => {
+            // Reported by `check_timeout` or `check_unreadable`.
+            _ if is_running && *is_reachable => return,
+            _ if is_running => {
                 let text = format!(
                     "node {node} is running, but the leader cannot reach it; check peer connectivity and its logs"
                 );

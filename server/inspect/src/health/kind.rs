@@ -47,6 +47,7 @@ pub(super) enum Kind {
     WaitingToJoin,
     AddressUnknown,
     ReplyNotUnderstood,
+    TimedOut,
 }
 
 impl Kind {
@@ -97,6 +98,7 @@ impl Kind {
             Kind::WaitingToJoin => "waiting to join",
             Kind::AddressUnknown => "address unknown",
             Kind::ReplyNotUnderstood => "reply not understood",
+            Kind::TimedOut => "timed out",
         }
     }
 
@@ -127,6 +129,7 @@ impl Kind {
             | Kind::MemberUnreachable
             | Kind::MemberPartitioned
             | Kind::MemberStalled
+            | Kind::TimedOut
             | Kind::LargeFramesLost => ("A node is unreachable or rejected", "runbook"),
             Kind::FollowersPartitioned => ("Followers cannot reach each other", "runbook"),
             Kind::MemberLagging => ("A node stays behind", "runbook"),

@@ -4,6 +4,17 @@ use lockstep_wire::{LogIndex, ReplicaRole, Status};
 
 use super::*;
 
+mod timeouts;
+
+/// Evaluates a check that has made no other queries.
+fn evaluate(cells: &[(CellId, StatusReplies)]) -> Health {
+    let mut answers = Answers::default();
+    for (address, reply) in cells.iter().flat_map(|(_, members)| members) {
+        answers.on_status(address, reply);
+    }
+    super::evaluate(cells, answers)
+}
+
 fn member(node: u16) -> MemberInfo {
     MemberInfo {
         node: NodeId(node),
@@ -350,7 +361,6 @@ fn unreachable_cluster_is_unavailable() {
     let expected = "unavailable: no response\nno response from n1:1, n2:1 (refused); check the endpoints, and start or reconnect the nodes";
     assert_eq!(describe(&health), expected);
     assert_eq!(health.state().exit_code(), 2);
-    assert!(report(StatusReplies::new(), 2).contains("no member responded in time"));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use lockstep_wire::{CellId, NodeId};
 use serde_json::{Value, json};
 
 use super::{StatusReplies, leader};
+use crate::answers::Answers;
 use crate::table;
 
 /// A node that responded.
@@ -63,9 +64,10 @@ pub(crate) struct SilentNode {
 }
 
 impl SilentNode {
-    pub(crate) fn all(cells: &[(CellId, StatusReplies)]) -> Vec<SilentNode> {
+    pub(crate) fn all(cells: &[(CellId, StatusReplies)], answers: &Answers) -> Vec<SilentNode> {
         let mut nodes = BTreeMap::new();
         for (_, members) in cells {
+            let timed_out = answers.timed_out(members);
             // Only without a leader may a follower's outdated list count.
             let statuses: Vec<_> =
                 leader(members).map_or_else(|| members.values().flatten().collect(), |it| vec![it]);
@@ -76,7 +78,8 @@ impl SilentNode {
                 for member in &status.members {
                     let address = member.address.clone();
                     let is_silent =
-                        matches!(members.get(&address), None | Some(Err(Error::Unavailable { .. })));
+                        matches!(members.get(&address), None | Some(Err(Error::Unavailable { .. })))
+                            && !timed_out.contains(address.as_str());
                     let node = nodes.entry(member.node).or_insert(SilentNode {
                         id: member.node,
                         address,

@@ -14,11 +14,16 @@ use super::{
     COMMITS_STALLED, LAG_MAX, StatusReplies, error_cause, has_seen_bootstrap, is_joining, leader,
     leaderless_reason,
 };
+use crate::answers::Answers;
 use crate::table;
 use crate::text::pluralize;
 
+/// Describes a query that a running node has not answered.
+const TIMED_OUT: &str = "the node is running, but the check timed out";
+
 /// Formats a cell's status. With `is_brief`, omits healthy members.
-pub fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String {
+pub fn describe(cell: CellId, members: &StatusReplies, answers: &Answers, is_brief: bool) -> String {
+    let timed_out = answers.timed_out(members);
     let mut text = match leader(members) {
         Some(leader) => {
             format!(
@@ -29,6 +34,9 @@ pub fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String
                 pluralize(leader.locks, "lock"),
                 leader.committed
             ) + &grace_period_line(leader)
+        }
+        None if answers.is_inconclusive(cell, members) => {
+            format!("cell {cell}: the check timed out, so the leader is unknown; repeat it\n")
         }
         None if is_joining(members) => {
             format!(
@@ -73,6 +81,9 @@ pub fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String
             }
             Ok(_) => details.next().unwrap_or_default(),
             Err(_) if !is_member(address) => "not a member".to_owned(),
+            Err(error) if timed_out.contains(address.as_str()) => {
+                format!("{TIMED_OUT}: {}", error_cause(error))
+            }
             Err(error) => format!("no response: {}", error_cause(error)),
         };
         [address.to_string(), detail]
@@ -182,7 +193,8 @@ fn grace_period_line(leader: &StatusInfo) -> String {
 }
 
 /// Returns one cell of `lockstep status --json`.
-pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
+pub fn as_json(cell: CellId, members: &StatusReplies, answers: &Answers) -> Value {
+    let timed_out = answers.timed_out(members);
     let rows: Vec<Value> = members
         .iter()
         .map(|(address, reply)| match reply {
@@ -221,6 +233,9 @@ pub fn as_json(cell: CellId, members: &StatusReplies) -> Value {
                 "duplicate_node": (status.duplicate_node != NodeId(0)).then_some(status.duplicate_node.0),
                 "digest": format!("{:016x}", status.digest),
             }),
+            Err(error) if timed_out.contains(address.as_str()) => {
+                json!({ "address": address, "error": format!("{TIMED_OUT}: {}", error_cause(error)) })
+            }
             Err(error) => json!({ "address": address, "error": error.to_string() }),
         })
         .collect();

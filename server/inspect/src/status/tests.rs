@@ -3,8 +3,16 @@
 use lockstep_client::admin::MemberInfo;
 use lockstep_wire::{LogIndex, ReplicaRole, Term};
 
-use super::report::{as_json, describe};
 use super::*;
+use crate::answers::Answers;
+
+fn describe(cell: CellId, members: &StatusReplies, is_brief: bool) -> String {
+    report::describe(cell, members, &Answers::default(), is_brief)
+}
+
+fn as_json(cell: CellId, members: &StatusReplies) -> serde_json::Value {
+    report::as_json(cell, members, &Answers::default())
+}
 
 pub(crate) fn status(node: u16, role: ReplicaRole) -> StatusInfo {
     StatusInfo {

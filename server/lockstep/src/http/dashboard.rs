@@ -181,11 +181,13 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
     dashboard.renderings.wait().await;
     let mut cells = Vec::new();
     let mut activities = Vec::new();
+    let mut leaders = Vec::new();
     for (cell, reply) in replies {
         cells.push(match reply.map_err(Problem::from) {
             Ok((activity, status)) => {
                 let json = cell_json(cell, &status, &activity.overview());
                 activities.push(activity);
+                leaders.push((cell, status));
                 json
             }
             Err(Problem(StatusCode::SERVICE_UNAVAILABLE, error)) => json!({ "cell": cell.0, "error": error }),
@@ -195,6 +197,7 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
     limit_workers(&mut activities, WORKER_BYTES_MAX);
     let principal = identity.as_ref().and_then(|info| info.policy.principals.values().next());
     let tls = dashboard.handle.ingress.tls_state();
+    let health = dashboard.health.latest(&dashboard.viewers.endpoint, &viewer);
     Ok(json_response(&json!({
         "cluster": dashboard.handle.cluster.to_string(),
         "cluster_name": tls.as_ref().and_then(|tls| tls.cluster_name()),
@@ -203,7 +206,7 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         "now_ms": SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis()),
         "principal": principal.map(|principal| &principal.name),
         "own_sessions_only": !principal.is_some_and(|it| it.may(Permission::Read, ANY_NAMESPACE)),
-        "health": dashboard.health.latest(&dashboard.viewers.endpoint, &viewer),
+        "health": health.map(|health| health.with_leaders(&leaders).as_json()),
         "cells": cells,
         "activity": Activity::of(&activities).as_json(),
     })))

@@ -72,6 +72,18 @@ test('a search for an unused name lists the held locks below it', OPTIONS, async
   await shows(page, '#health', 'No recent use');
 });
 
+test('a node that has answered is not shown as down', OPTIONS, async (t) => {
+  const { url } = await start(t);
+  const page = await open(t, url);
+  await changeReplies(page, 'overview', ({ cells: [cell] }) => {
+    const [own] = cell.members;
+    cell.leader = 2;
+    cell.members = [{ ...own, reachable: false }, { ...own, node: 2 }];
+  });
+  await shows(page, '#health', 'cannot reach node 1');
+  assert.doesNotMatch(await page.innerText('main'), /Start |\bdown\b/);
+});
+
 test("a namespace's page says that its late sessions are of all namespaces", OPTIONS, async (t) => {
   const { cluster, url } = await start(t);
   const holder = cluster.start('lock /ls/pay/job --ttl 30s', ...HOLD);

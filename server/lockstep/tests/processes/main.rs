@@ -55,6 +55,7 @@ mod startup_errors;
 mod stopping;
 #[path = "../support/lib.rs"]
 mod support;
+mod timeouts;
 mod tls;
 mod viewers;
 mod wal;

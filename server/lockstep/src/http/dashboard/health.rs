@@ -6,8 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use lockstep_inspect::cluster::Cluster;
-use lockstep_inspect::health;
-use serde_json::Value;
+use lockstep_inspect::health::{self, Health};
 
 use super::viewers::{Viewer, lock};
 
@@ -18,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const AGE_MAX: Duration = Duration::from_secs(15);
 
 /// The result of a check, with the time at which it ended.
-pub(super) type Report = (Instant, Value);
+pub(super) type Report = (Instant, Arc<Health>);
 
 #[derive(Debug, Default)]
 pub(super) struct HealthChecks {
@@ -34,11 +33,11 @@ struct State {
 
 impl HealthChecks {
     /// Returns the latest result that `viewer` may see, and starts a check in the background if one is due.
-    pub(super) fn latest(&self, endpoint: &str, viewer: &Arc<Viewer>) -> Option<Value> {
+    pub(super) fn latest(&self, endpoint: &str, viewer: &Arc<Viewer>) -> Option<Arc<Health>> {
         let mut state = lock(&self.state);
         let younger_than = |age| {
             let own = lock(&viewer.refused_check);
-            state.shared.iter().chain(&*own).find(|(at, _)| at.elapsed() < age).map(|(_, json)| json.clone())
+            state.shared.iter().chain(&*own).find(|(at, _)| at.elapsed() < age).map(|(_, it)| Arc::clone(it))
         };
         let recent = younger_than(INTERVAL);
         let is_due = recent.is_none();
@@ -63,8 +62,9 @@ async fn check(endpoint: String, viewer: Arc<Viewer>, state: Arc<Mutex<State>>) 
     let mut state = lock(&state);
     state.is_running = false;
     let Ok(health) = result else { return };
-    let report = Some((Instant::now(), health.as_json()));
-    if is_borrowed && health.is_caller_refused() {
+    let is_private = is_borrowed && health.is_caller_refused();
+    let report = Some((Instant::now(), Arc::new(health)));
+    if is_private {
         *lock(&viewer.refused_check) = report;
     } else {
         state.shared = report;

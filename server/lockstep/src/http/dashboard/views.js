@@ -64,8 +64,12 @@ function banner(tone, title, summary, details = []) {
 
 const see = (section) => [' ', h('span.note', `See ${section}`)];
 
+/** Whether a node has sent this overview, or a cell's part of it. It is then running, even if a leader cannot reach it. */
+const hasAnswered = (overview, node) => node === overview.node || overview.cells.some((cell) => cell.leader === node);
+
 /** Shows the latest health check, unless the leaders' more recent replies are worse. */
-function health({ health, cells }) {
+function health(overview) {
+  const { health, cells } = overview;
   const failed = cells.filter((cell) => cell.error);
   if (failed.length > 0 && health?.state !== 'unavailable') {
     return banner('bad', 'Unavailable', `no reply from the leader of ${failed.length} of ${plural(cells.length, 'cell')}`,
@@ -73,8 +77,11 @@ function health({ health, cells }) {
   }
   const down = new Set(cells.flatMap((cell) => cell.members ?? []).filter((it) => !it.reachable).map((it) => it.node));
   if (down.size > 0 && (!health || health.state === 'healthy')) {
-    return banner('warn', 'Degraded', `cannot reach node ${[...down].join(', ')}`,
-      [['Start it or repair its network, and stop no other node.', see('"A node is unreachable or rejected" in docs/ops/runbook.md')]]);
+    const advice = (node) => (hasAnswered(overview, node)
+      ? `Node ${node} is running. Check its load and peer connectivity, and stop no other node.`
+      : `Start node ${node} or repair its network, and stop no other node.`);
+    return banner('warn', 'Degraded', `a leader cannot reach node ${[...down].join(', ')}`,
+      [...down].map((node) => [advice(node), see('"A node is unreachable or rejected" in docs/ops/runbook.md')]));
   }
   if (!health) return banner('neutral', 'Checking', 'querying all members');
   const tone = { healthy: 'good', degraded: 'warn', unknown: 'warn', unavailable: 'bad' }[health.state];
@@ -281,11 +288,11 @@ function lateSessions(overview, path) {
   ], overview.own_sessions_only ? "None of your sessions is late. Another principal's may be." : 'No session is late.'));
 }
 
-function replica(cell, node) {
+function replica(overview, cell, node) {
   const member = cell.members.find((member) => member.node === node);
   if (!member) return '–';
   if (node === cell.leader) return badge('accent', 'leader');
-  if (!member.reachable) return badge('bad', 'down');
+  if (!member.reachable) return hasAnswered(overview, node) ? badge('warn', 'unreachable') : badge('bad', 'down');
   if (member.stalled) return badge('warn', 'stalled');
   if (member.lag > LAG_MAX) return badge('warn', `${count(member.lag)} behind`);
   return badge('plain', member.voter ? 'follower' : 'learner');
@@ -303,10 +310,10 @@ function groups(overview) {
   return groups.map((group) => group.sort((a, b) => a.cell - b.cell)).sort(([a], [b]) => a.cell - b.cell);
 }
 
-function groupTable(cells) {
+function groupTable(overview, cells) {
   const addresses = new Map(cells.flatMap((cell) => cell.members).map((member) => [member.node, member.address]));
   const nodes = [...addresses].sort(([a], [b]) => a - b).map(([node, address]) =>
-    [[`Node ${node}`, h('span.id.address', address)], (cell) => replica(cell, node)]);
+    [[`Node ${node}`, h('span.id.address', address)], (cell) => replica(overview, cell, node)]);
   return table(cells, [
     ['Cell', (cell) => cell.cell],
     ...nodes,
@@ -318,7 +325,8 @@ function groupTable(cells) {
 
 /** One table per node group, and one for the cells whose members are unknown. */
 function cells(overview) {
-  const [tables, failed] = [groups(overview).map(groupTable), overview.cells.filter((cell) => cell.error)];
+  const tables = groups(overview).map((group) => groupTable(overview, group));
+  const failed = overview.cells.filter((cell) => cell.error);
   return card('cells', 'Cells and members', tables.length > 1 && plural(tables.length, 'group'), tables,
     failed.length > 0 && table(failed, [
       ['Cell', (cell) => cell.cell],
