@@ -41,6 +41,7 @@ use lockstep_wire::transport::Transport;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::exposition::process_registry;
 use self::problem::Problem;
@@ -51,6 +52,10 @@ const BUFFER_BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum lifetime of a connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// When a request's connection is closed, even without a response. Every request has it as an extension.
+#[derive(Clone, Copy, Debug)]
+struct ConnectionEnd(Instant);
 
 /// `GET` includes `HEAD`. HAProxy's checks use `OPTIONS` by default.
 const PROBE_METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
@@ -150,7 +155,8 @@ struct Endpoints {
 
 impl lockstep_net::Service for Endpoints {
     async fn serve(self: Arc<Self>, connection: Connection) -> Result<(), Failure> {
-        tokio::time::timeout(REQUEST_TIMEOUT, self.serve_connection(connection)).await?
+        let end = Instant::now() + REQUEST_TIMEOUT;
+        timeout_at(end, self.serve_connection(connection, ConnectionEnd(end))).await?
     }
 
     fn on_event(&self, event: Event<'_>) {
@@ -163,7 +169,7 @@ impl lockstep_net::Service for Endpoints {
 }
 
 impl Endpoints {
-    async fn serve_connection(&self, mut connection: Connection) -> Result<(), Failure> {
+    async fn serve_connection(&self, mut connection: Connection, end: ConnectionEnd) -> Result<(), Failure> {
         let remote = Some(connection.remote);
         if let Some(state) = self.ingress.tls_state()
             && let Some(config) = state.http_port.clone()
@@ -171,23 +177,29 @@ impl Endpoints {
             let mut connection = handshake::https(connection, config).await?;
             let certificate = state.identify(connection.stream.get_ref().1).map(|(_, identity)| identity);
             let transport = Transport { is_encrypted: true, remote, certificate };
-            serve_request(&mut connection.stream, self.routes.clone(), transport).await;
+            serve_request(&mut connection.stream, self.routes.clone(), transport, end).await;
         } else {
             handshake::wait_for_turn(&connection).await?;
             let transport = Transport { is_encrypted: false, remote, certificate: None };
-            serve_request(&mut connection.stream, self.routes.clone(), transport).await;
+            serve_request(&mut connection.stream, self.routes.clone(), transport, end).await;
         }
         Ok(())
     }
 }
 
-async fn serve_request(stream: impl AsyncRead + AsyncWrite + Unpin, routes: Router, transport: Transport) {
+async fn serve_request(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    routes: Router,
+    transport: Transport,
+    end: ConnectionEnd,
+) {
     let mut http = http1::Builder::new();
     // Clients such as `printf ... | nc` close their write side before reading the response.
     http.half_close(true).keep_alive(false).max_buf_size(BUFFER_BYTES_MAX);
     let routes = TowerToHyperService::new(routes);
     let service = service_fn(|mut request| {
         request.extensions_mut().insert(transport.clone());
+        request.extensions_mut().insert(end);
         routes.call(request)
     });
     let _ = http.serve_connection(TokioIo::new(stream), service).await;

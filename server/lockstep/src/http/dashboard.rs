@@ -7,7 +7,7 @@ mod viewers;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::Router;
 use axum::extract::{Extension, Request, State};
@@ -29,12 +29,13 @@ use lockstep_wire::transport::Transport;
 use lockstep_wire::{CellId, NodeId, ReplicaRole, Status, routing_name};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
 use self::health::HealthChecks;
 use self::viewers::{Viewer, Viewers, hello_token};
-use super::credentials;
 use super::problem::{Problem, json_response};
 use super::worker::{Caller, Worker};
+use super::{ConnectionEnd, REQUEST_TIMEOUT, credentials};
 
 /// Allows only the dashboard's own files, and no DOM API that parses HTML.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src \
@@ -62,6 +63,17 @@ const HELD_PAGES_MAX: usize = 8;
 const WORKER_PAGES_MAX: usize = 16;
 /// Size of the workers and their incidents in an overview. It fits about 2,500 ordinary workers.
 const WORKER_BYTES_MAX: usize = 512 * 1024;
+
+/// The end of a connection's lifetime that is kept for sending the response. To a browser, a connection that
+/// closes without one looks like a stopped node.
+const SEND_TIME: Duration = Duration::from_millis(250);
+/// How long after its arrival an overview stops waiting for cells, so that it can still show the health check.
+/// The rest of the lifetime is for the handshake, the rendering and [`SEND_TIME`].
+const CELLS_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_sub(Duration::from_secs(1));
+
+/// When a request has arrived, which is before it waits for the caller's earlier ones.
+#[derive(Clone, Copy, Debug)]
+struct Arrival(Instant);
 
 #[derive(Debug)]
 struct Dashboard {
@@ -104,14 +116,19 @@ pub(super) fn routes<S>(handle: StatusHandle, mut client: SocketAddr, worker: Wo
 async fn run_on_worker(
     State(dashboard): State<Arc<Dashboard>>,
     Extension(transport): Extension<Transport>,
-    request: Request,
+    Extension(ConnectionEnd(end)): Extension<ConnectionEnd>,
+    mut request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
+    request.extensions_mut().insert(Arrival(Instant::now()));
     let ingress = &dashboard.handle.ingress;
     let token = credentials::check(&transport, request.headers(), ingress.tls_state().as_deref());
     let caller = Caller::new(&transport, token.ok().flatten().as_ref());
     let presenter = credentials::presenter(&transport, request.headers());
-    let response = dashboard.worker.run(caller, next.run(request)).await?;
+    let late =
+        |_| Problem(StatusCode::GATEWAY_TIMEOUT, "the node could not finish the request in time".to_owned());
+    let work = dashboard.worker.run(caller, next.run(request));
+    let response = timeout_at(end - SEND_TIME, work).await.map_err(late)??;
     if let Some(from) = presenter
         && let Some(Problem(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, detail)) =
             response.extensions().get()
@@ -145,7 +162,19 @@ impl Dashboard {
     }
 }
 
-async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> Result<Response, Problem> {
+/// Treats a cell that has not answered `query` by the deadline as unavailable.
+async fn until<T>(deadline: Instant, query: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let late =
+        |_| Error::Unavailable { operation: "reading a cell".to_owned(), last_error: "timed out".to_owned() };
+    timeout_at(deadline, query).await.map_err(late)?
+}
+
+async fn overview(
+    State(dashboard): State<Arc<Dashboard>>,
+    Extension(Arrival(arrival)): Extension<Arrival>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let deadline = arrival + CELLS_TIMEOUT;
     let (viewer, path) = dashboard.admit(request, "path").await?;
     let mut queries = JoinSet::new();
     let cells: Vec<CellId> = (0..dashboard.handle.cells).map(CellId).collect();
@@ -154,14 +183,15 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         let path = path.clone();
         queries.spawn(async move {
             let activity = CellActivity::read(&client, cell, &path, WORKER_PAGES_MAX);
-            (cell, tokio::try_join!(activity, client.status(cell)))
+            (cell, until(deadline, async { tokio::try_join!(activity, client.status(cell)) }).await)
         });
     }
     let who_am_i = |cell| {
         let client = viewer.client.clone();
         async move { client.who_am_i(cell).await }
     };
-    let (identity, mut replies) = tokio::join!(query_any_cell(&cells, who_am_i), queries.join_all());
+    let (identity, mut replies) =
+        tokio::join!(until(deadline, query_any_cell(&cells, who_am_i)), queries.join_all());
     replies.sort_unstable_by_key(|(cell, _)| *cell);
     let identity = match identity {
         // The policy no longer accepts these credentials.
@@ -172,7 +202,8 @@ async fn overview(State(dashboard): State<Arc<Dashboard>>, request: Request) -> 
         other => other.ok().map(|(_, identity)| identity),
     };
     if let Some((cell, _)) = replies.iter().find(|(_, reply)| matches!(reply, Err(Error::Unavailable { .. })))
-        && let Some(refusal) = dashboard.viewers.find_refusal(&viewer.credentials, *cell).await
+        && let Ok(Some(refusal)) =
+            timeout_at(deadline, dashboard.viewers.find_refusal(&viewer.credentials, *cell)).await
     {
         // The viewer's applications may need these connections.
         dashboard.viewers.forget(&viewer);

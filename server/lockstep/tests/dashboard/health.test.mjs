@@ -84,6 +84,46 @@ test('several tabs all show the diagnosis of a frozen quorum', OPTIONS, async (t
   }));
 });
 
+/** Opens `count` tabs on a lock's page, and then freezes every node but theirs. */
+async function openTabsAndLoseQuorum(t, count) {
+  const cluster = new Cluster(t);
+  const nodes = await cluster.serve(2);
+  await cluster.init();
+  const url = `http://${nodes[0].http}`;
+  const tabs = [await open(t, url)];
+  while (tabs.length < count) tabs.push(await tabs[0].context().newPage());
+  for (const tab of tabs) {
+    await tab.goto(`${url}/#lock=/ls/shop/job`);
+    await shows(tab, '#holders');
+  }
+  for (const node of nodes.slice(1)) node.process.kill('SIGSTOP');
+  await shows(tabs[0], '#health', 'no leader');
+  return { nodes, url, tabs };
+}
+
+test('requests that queue in the node during an outage get a response', OPTIONS, async (t) => {
+  const { url, tabs } = await openTabsAndLoseQuorum(t, 1);
+  await tabs[0].close();
+  // Four run at once, so the others start when much of their connection's lifetime has passed.
+  const responses = await Promise.all(Array.from({ length: 12 }, () => fetch(`${url}/api/overview`)));
+  const replies = await Promise.all(responses.map((response) => response.json()));
+  assert.ok(replies.filter((reply) => reply.health?.state === 'unavailable').length > 4, JSON.stringify(replies));
+});
+
+test('requests that queue in the browser are no disconnection, but a frozen node is', OPTIONS, async (t) => {
+  // Each tab makes two requests at once, and the browser opens six connections for all tabs.
+  const { nodes, tabs } = await openTabsAndLoseQuorum(t, 10);
+  const [context, failures] = [tabs[0].context(), []];
+  let responses = 0;
+  context.on('requestfailed', (request) => failures.push(`${request.url()}: ${request.failure().errorText}`));
+  context.on('response', () => responses++);
+  await until('two refreshes per tab', () => failures.length > 0 || responses >= 4 * tabs.length);
+  assert.deepEqual(failures, []);
+  for (const tab of tabs) await shows(tab, '#health', 'no leader');
+  nodes[0].process.kill('SIGSTOP');
+  await shows(tabs[0], '#health', 'Disconnected');
+});
+
 for (const [survivor, priority] of [['leader', 9], ['follower', 1]]) {
   test(`frozen nodes are shown as down by the former ${survivor}`, OPTIONS, async (t) => {
     const cluster = new Cluster(t);

@@ -7,7 +7,10 @@ import { errorPage, isUnused, link, lockPage, outagePage, overviewPage, quotaPag
 const INTERVAL_MS = 1000;
 /** Each attempt can take a connection that the viewer's applications need. */
 const QUOTA_INTERVAL_MS = 10_000;
-const TIMEOUT_MS = 6000;
+/** How long the node may leave all tabs without a response. */
+const SILENCE_MS = 6000;
+/** Ends a request that is lost while others succeed. */
+const TIMEOUT_MS = 60_000;
 const TOKEN = 'lockstep-token';
 /** A random id that lasts until the viewer changes. It marks the viewer's entries in the tab's history. */
 const VISIT = 'lockstep-visit';
@@ -24,15 +27,31 @@ let isFragmentPublic = history.state === null;
 
 async function get(path, parameters) {
   const token = sessionStorage.getItem(TOKEN);
-  const response = await fetch(`api/${path}?${new URLSearchParams(parameters)}`, {
-    headers: token ? { authorization: `Bearer ${token}` } : {},
-    // Otherwise Chromium sends the identical requests of several tabs one at a time, and slow ones time out.
-    cache: 'no-store',
-    signal: AbortSignal.timeout(TIMEOUT_MS),
-  });
-  const body = await response.json();
-  if (!response.ok) throw Object.assign(new Error(body.error), { status: response.status });
-  return body;
+  // All tabs share six connections, so a request can wait long in the browser while the node answers the others.
+  const [responses, request] = [new BroadcastChannel('lockstep-responses'), new AbortController()];
+  const abortAfter = (ms) => setTimeout(() => request.abort(), ms);
+  const timeout = abortAfter(TIMEOUT_MS);
+  let silence = abortAfter(SILENCE_MS);
+  responses.onmessage = () => {
+    clearTimeout(silence);
+    silence = abortAfter(SILENCE_MS);
+  };
+  try {
+    const response = await fetch(`api/${path}?${new URLSearchParams(parameters)}`, {
+      headers: token ? { authorization: `Bearer ${token}` } : {},
+      // Otherwise Chromium sends the identical requests of several tabs one at a time.
+      cache: 'no-store',
+      signal: request.signal,
+    });
+    responses.postMessage(null);
+    const body = await response.json();
+    if (!response.ok) throw Object.assign(new Error(body.error), { status: response.status });
+    return body;
+  } finally {
+    responses.close();
+    clearTimeout(timeout);
+    clearTimeout(silence);
+  }
 }
 
 /** Reads a lock. A search for an unused name means the held locks below it, if there are any. */

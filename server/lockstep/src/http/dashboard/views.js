@@ -368,7 +368,10 @@ function admissionAdvice(hasToken) {
 /** One error, and the `last` known content of the page, if any. `overview` is missing if its request failed. */
 export function outagePage(name, overview, error, last, hasToken) {
   const advice = overview ? 'Open the dashboard of another node, or run lockstep health.' : admissionAdvice(hasToken);
-  const failure = () => (error.status ? banner('bad', 'Unavailable', error.message, [advice]) : disconnected());
+  const failure = () => {
+    if (error.status === 504) return banner('warn', 'Timed out', error.message, ['If this lasts, run lockstep health.']);
+    return error.status ? banner('bad', 'Unavailable', error.message, [advice]) : disconnected();
+  };
   return [
     name && !last && title(name),
     overview?.cells.some((cell) => cell.error) ? health(overview) : failure(),
