@@ -72,6 +72,42 @@ test('a search for an unused name lists the held locks below it', OPTIONS, async
   await shows(page, '#health', 'No recent use');
 });
 
+test('a poll that ends just after a search does not change its result', OPTIONS, async (t) => {
+  const { url, leases } = await start(t);
+  await leases.acquire('/ls/shop/orders/1', 'picker');
+  const page = await open(t, url);
+  for (const before of ['/ls/shop/other', '/ls/shop/orders']) {
+    await page.goto(`${url}/#lock=${before}`);
+    await shows(page, 'h1', `${before} free`);
+    // Submits the search in the task that ends a poll, so before the `hashchange` event.
+    await page.evaluate(() => {
+      const { allSettled } = Promise;
+      Promise.allSettled = async (requests) => {
+        Promise.allSettled = allSettled;
+        const replies = await Promise.allSettled(requests);
+        document.querySelector('#search input').value = '/ls/shop/orders';
+        document.querySelector('#search').requestSubmit();
+        return replies;
+      };
+    });
+    await shows(page, '#holds', 'picker');
+  }
+});
+
+test('a search for the root shows all namespaces', OPTIONS, async (t) => {
+  const { url, leases } = await start(t);
+  await leases.acquire('/ls/shop/job', 'importer');
+  const page = await open(t, url);
+  for (const root of ['/ls/', '/ls', '/']) {
+    await search(page, 'shop');
+    await shows(page, '#holds', 'importer');
+    await search(page, root);
+    await page.locator('#holds').waitFor({ state: 'detached' });
+    assert.doesNotMatch(await page.innerText('main'), /must start with/);
+    await shows(page, '#cells');
+  }
+});
+
 test('a node that has answered is not shown as down', OPTIONS, async (t) => {
   const { url } = await start(t);
   const page = await open(t, url);

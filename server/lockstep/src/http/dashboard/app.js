@@ -179,8 +179,13 @@ $('#search').addEventListener('submit', (event) => {
   // A name may end in a space, but never in a slash.
   const text = $('#search input').value.trimStart();
   const name = (text.startsWith('/') ? text : `/ls/${text}`).replace(/\/+$/, '');
-  searched = link(name.split('/').length > 3 && !text.endsWith('/') ? { lock: name } : { path: name });
-  location.hash = searched;
+  const isLock = name.split('/').length > 3 && !text.endsWith('/');
+  // The overview is the page of the root.
+  searched = ['', '/ls'].includes(name) ? '' : link(isLock ? { lock: name } : { path: name });
+  // An earlier poll can end before the `hashchange` event, and would pass for the result of this search.
+  stop();
+  if (location.hash === searched) refresh();
+  else location.hash = searched;
   event.target.reset();
 });
 
