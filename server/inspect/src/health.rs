@@ -285,8 +285,9 @@ pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error
     let query = |cell| {
         let cluster = cluster.clone();
         async move {
-            let replies = timeout_at(end, status::query_with_retry(&cluster, cell)).await;
-            let replies = replies.unwrap_or_default();
+            let mut replies = timeout_at(end, status::query(&cluster, cell)).await.unwrap_or_default();
+            // The first replies still count if no time is left for the retry.
+            _ = timeout_at(end, status::retry_if_leaderless(&cluster, cell, &mut replies)).await;
             if partitioned_followers(&replies).is_empty() {
                 return (cell, replies);
             }

@@ -53,7 +53,13 @@ pub async fn query(cluster: &Cluster, cell: CellId) -> StatusReplies {
 /// for unreachable members.
 pub async fn query_with_retry(cluster: &Cluster, cell: CellId) -> StatusReplies {
     let mut members = query(cluster, cell).await;
-    if leader(&members).is_none() && members.values().flatten().any(has_seen_bootstrap) {
+    retry_if_leaderless(cluster, cell, &mut members).await;
+    members
+}
+
+/// The second half of [`query_with_retry`]. Cancelling it leaves `members` unchanged.
+pub(crate) async fn retry_if_leaderless(cluster: &Cluster, cell: CellId, members: &mut StatusReplies) {
+    if leader(members).is_none() && members.values().flatten().any(has_seen_bootstrap) {
         let quick = cluster.with_timeout(cluster.timeout.min(SHORT_TIMEOUT));
         for (address, reply) in query_until(&quick, cell, is_leader_confirmed).await {
             if reply.is_ok() {
@@ -61,7 +67,6 @@ pub async fn query_with_retry(cluster: &Cluster, cell: CellId) -> StatusReplies 
             }
         }
     }
-    members
 }
 
 /// Returns the leader's address and status as soon as it is confirmed, without waiting for unresponsive
