@@ -11,8 +11,8 @@ from shell import run, wait
 IMAGE = "../image"
 SSH_OPTIONS = f"""-F none -i {IMAGE}/key -o BatchMode=yes -o ConnectTimeout=30 -o LogLevel=error \
     -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"""
-KERNEL_OPTIONS = " ".join([
-    "root=/dev/vda rw quiet console=ttyS0 systemd.journald.forward_to_console systemd.mask=getty.target",
+EMULATION_OPTIONS = " ".join([
+    "quiet console=ttyS0",
     # QEMU can reuse translated code only at the same address.
     "norandmaps nokaslr mitigations=off cryptomgr.notests init_on_alloc=0",
     # These checks fail at random on a busy host.
@@ -20,6 +20,7 @@ KERNEL_OPTIONS = " ".join([
     # On a busy host, the TSC's calibration can make a clock run several times too fast. This one needs none.
     "clocksource=hpet",
 ])
+KERNEL_OPTIONS = f"{EMULATION_OPTIONS} root=/dev/vda rw systemd.journald.forward_to_console systemd.mask=getty.target"
 
 
 def create_network():
