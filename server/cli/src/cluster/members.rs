@@ -34,7 +34,7 @@ use self::plan::Plan;
 use self::survey::Survey;
 use self::target::{AddressCheck, Target, assign_ids, format_empty};
 use self::validate::{check_skipped_ids, validate_change};
-use self::view::CellView;
+use self::view::{CellView, await_contact};
 use self::voters::check_removal;
 use crate::connection::{ClusterArgs, parse_address, parse_endpoint};
 use crate::exit::{self, exit_code};
@@ -305,7 +305,11 @@ async fn prepare(cluster: &Cluster, change: &Change, only: Option<CellSet>) -> R
     };
     // Only all leaders together can tell that a node is not a member.
     let selected = only.unwrap_or(if affected.is_empty() { CellSet::ALL } else { affected });
-    let cells = survey.committed(cluster, selected).await?;
+    let mut cells = survey.committed(cluster, selected).await?;
+    if let Request::Remove(node) = request {
+        let removal = MembershipChange::Remove { node };
+        await_contact(cluster, &mut cells, |view| validate_change(view, &removal)).await;
+    }
     request.check(&cells)?;
     if let Request::Remove(node) = request
         && matches!(change, Change::Remove { skip_disk_check: false, .. })

@@ -116,11 +116,12 @@ impl Move {
         for target in &targets {
             options.address_check.run(cluster, &survey, target).await?;
         }
-        let cells = settle(cluster, &mut survey, options.cells).await?;
+        let mut cells = settle(cluster, &mut survey, options.cells).await?;
         for target in &targets {
             target.check_lineage(cluster, &survey).await?;
         }
         assign_ids(cluster, &mut targets, &cells, options.cells)?;
+        Plan::hand_over(&targets, Leaving::Others).await_contact(cluster, &mut cells).await;
         validate(&survey, &cells, &targets)?;
         for target in &targets {
             target.check(cluster, &cells).await?;

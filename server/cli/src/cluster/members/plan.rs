@@ -15,7 +15,7 @@ use super::Failure;
 use super::apply::apply_to_cell;
 use super::survey::Survey;
 use super::target::Target;
-use super::view::{CellView, query_settled};
+use super::view::{CellView, await_contact, query_settled};
 use super::wait::{Goal, until_caught_up};
 use crate::output::print_stderr;
 
@@ -48,6 +48,11 @@ impl<'a> Plan<'a> {
 
     pub(crate) fn is_finished(&self, cells: &[CellView]) -> bool {
         cells.iter().all(|view| self.steps(view).is_ok_and(|steps| steps.is_empty()))
+    }
+
+    /// Waits briefly for the leaders of `cells` to hear from the voters that the steps rely on.
+    pub(crate) async fn await_contact(&self, cluster: &Cluster, cells: &mut [CellView]) {
+        await_contact(cluster, cells, |view| self.steps(view).map(drop)).await;
     }
 
     /// Checks that all steps would succeed, and that each new member starts in the home cell of its id.
@@ -110,6 +115,7 @@ impl<'a> Plan<'a> {
                     deadline = deadline.max(Instant::now() + cluster.timeout);
                 }
                 views[index] = query_settled(cluster, cell).await?;
+                self.await_contact(cluster, &mut views[index..=index]).await;
                 states[index] = views[index].to_state();
                 self.wanted.simulate(&states[index]).map_err(refusal)?;
                 if self.wanted.next_step(&states, cluster.cells) != Some(step) {

@@ -115,11 +115,12 @@ async fn prepare(cluster: &Cluster, options: &ReplaceArgs) -> Result<Replacement
     if !old.cells.without(selected).is_empty() || !selected.without(group).is_empty() {
         return Err(wrong_cells(&survey, &targets[0], needed).into());
     }
-    let cells = survey.committed(cluster, selected).await?;
+    let mut cells = survey.committed(cluster, selected).await?;
     assign_ids(cluster, &mut targets, &cells, selected)?;
     targets[0].check_unused(&survey, selected)?;
     targets[0].check(cluster, &cells).await?;
     check_skipped_ids(cluster, &survey, survey.views(), &cells, targets[0].node).await?;
+    Plan::hand_over(&targets, Leaving::Only(vec![old.node])).await_contact(cluster, &mut cells).await;
     validate(&survey, &cells, old.node, &targets)?;
     format_empty(cluster, &mut targets, &cells, Instant::now() + options.wait).await?;
     Ok(Replacement { old: old.node, targets, cells })

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use lockstep_client::Error;
 use lockstep_client::admin::{MemberDetailInfo, MembersInfo, StatusInfo, members_of};
+use lockstep_core::MembershipError;
 use lockstep_core::planner::CellState;
 use lockstep_inspect::cluster::{Cluster, select_cells};
 use lockstep_inspect::groups::known_members;
@@ -13,9 +14,13 @@ use lockstep_inspect::status;
 use lockstep_wire::{CellId, Lineage, NodeId, ReplicaRole};
 
 use super::validate::to_membership;
+use crate::output::print_stderr;
 
 /// Timeout for a query to a member that was just seen as leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The least [`contact_time`].
+const CONTACT_TIME_MIN: Duration = Duration::from_secs(3);
 
 /// A cell's membership according to its leader. For display only, it may come from another member.
 #[derive(Clone, Debug)]
@@ -125,6 +130,40 @@ pub(crate) async fn query_settled(cluster: &Cluster, cell: CellId) -> Result<Cel
         }
     };
     Err(Error::Unavailable { operation: format!("cell {cell} has no healthy quorum"), last_error })
+}
+
+/// Returns how long to wait for a leader to hear from its members. After an election or a stall, it reports
+/// healthy ones as unreachable until then.
+pub(crate) fn contact_time(cluster: &Cluster) -> Duration {
+    CONTACT_TIME_MIN.max(cluster.timeout / 3)
+}
+
+/// Refreshes the members' health in each view for which `check` finds no majority, for up to the
+/// [`contact_time`]. The membership in the views stays the same.
+pub(crate) async fn await_contact(
+    cluster: &Cluster,
+    views: &mut [CellView],
+    check: impl Fn(&CellView) -> Result<(), MembershipError>,
+) {
+    let deadline = Instant::now() + contact_time(cluster);
+    let mut is_reported = false;
+    for view in views {
+        while let Err(error @ MembershipError::NoMajority { .. }) = check(view)
+            && Instant::now() < deadline
+        {
+            if !std::mem::replace(&mut is_reported, true) {
+                let seconds = contact_time(cluster).as_secs();
+                print_stderr(&format!("cell {}: {error}; retrying for {seconds} s", view.cell));
+            }
+            tokio::time::sleep(status::RETRY_INTERVAL).await;
+            if let Ok(next) = query_leader(cluster, view.cell, false).await
+                && !next.members.is_changing
+                && to_membership(&next.members) == to_membership(&view.members)
+            {
+                *view = next;
+            }
+        }
+    }
 }
 
 /// Queries a cell's leader, falling back to the most up-to-date member, and then to other nodes' directories.

@@ -2,17 +2,14 @@
 //!
 //! The leader does not report a voter's full disk or lost directory, so each voter is queried too.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use lockstep_client::admin::{MemberInfo, StatusInfo};
 use lockstep_inspect::cluster::{Cluster, query_cells};
 use lockstep_inspect::status::{self, StatusReplies};
 use lockstep_wire::{CellId, NodeId};
 
-use super::view::CellView;
-
-/// Time for a new leader to hear from its followers, and for a slow voter to be queried again.
-const RETRY_TIME: Duration = Duration::from_secs(3);
+use super::view::{CellView, contact_time};
 
 /// A voter, as described by its leader and by itself.
 pub(super) struct Voter<'a> {
@@ -62,7 +59,8 @@ pub(super) async fn check_removal(cluster: &Cluster, cells: &[CellView], node: N
         async move {
             loop {
                 let replies = status::query_voters(&cluster, cell).await;
-                let timeout = if status::leader(&replies).is_some() { RETRY_TIME } else { cluster.timeout };
+                let timeout =
+                    if status::leader(&replies).is_some() { contact_time(&cluster) } else { cluster.timeout };
                 match check_remaining(&replies, node) {
                     Err(_) if start.elapsed() < timeout => tokio::time::sleep(status::RETRY_INTERVAL).await,
                     result => return result.map_err(|reason| format!("cell {cell}: {reason}")),
