@@ -11,7 +11,7 @@ use lockstep_inspect::status;
 use lockstep_wire::{NodeId, Status};
 
 use super::Failure;
-use super::view::CellView;
+use super::view::{CellView, contact_time};
 use crate::output::print_stderr;
 
 /// Returns the node that must not lead during the change: one being removed, or one being moved, since
@@ -42,7 +42,8 @@ pub(crate) async fn apply_to_cell(
 ) -> Result<(), Failure> {
     let cell = view.cell;
     let deadline = Instant::now() + cluster.timeout;
-    let mut conflict_deadline = wait_deadline.max(Instant::now() + status::SETTLE_TIME);
+    let mut conflict_deadline = wait_deadline.max(Instant::now() + contact_time(cluster));
+    let mut leader_deadline = deadline;
     let mut unknown = None;
     let mut is_retry_reported = false;
     // A leader needs a moment to reach a node that was just added.
@@ -61,6 +62,8 @@ pub(crate) async fn apply_to_cell(
                 (deadline, Error::Unavailable { operation, last_error })
             }
             Err(error @ Error::Rejected { status: Status::Conflict, .. }) => {
+                // The wait for a learner can outlast the timeout, which then applies to the next election.
+                leader_deadline = Instant::now() + cluster.timeout;
                 let left = conflict_deadline.saturating_duration_since(Instant::now());
                 if Instant::now() >= quiet_until
                     && left > status::SETTLE_TIME
@@ -77,7 +80,7 @@ pub(crate) async fn apply_to_cell(
                 }
                 | Error::Unavailable { .. }
                 | Error::NotHosted { .. }),
-            ) => (deadline, error),
+            ) => (leader_deadline, error),
             // The next attempt may conflict with this one.
             Err(error @ Error::OutcomeUnknown { .. }) => {
                 conflict_deadline = conflict_deadline.max(deadline);
