@@ -4,15 +4,17 @@
 //! reports that all its replicas have retired. Followers' lists and the directory can be stale, so they are
 //! no evidence.
 
+use std::time::Instant;
+
 use lockstep_client::Error;
 use lockstep_client::admin::{MemberDetailInfo, members_of};
 use lockstep_inspect::cluster::Cluster;
-use lockstep_inspect::status::SETTLE_TIME;
+use lockstep_inspect::status::{RETRY_INTERVAL, SETTLE_TIME};
 use lockstep_wire::{CellId, CellSet, Incarnation, NodeId};
 
 use super::describe_cells;
 use super::survey::Survey;
-use super::view::Located;
+use super::view::{Located, contact_time};
 
 /// How to turn a disposable node into an empty one.
 pub(super) const WIPE: &str = "stop it, delete its data directory, and start it again";
@@ -110,7 +112,8 @@ impl Usage {
 pub(crate) struct Disposal(Vec<(Subject, Usage)>);
 
 impl Disposal {
-    /// Surveys the cluster again, because other commands may have changed it meanwhile.
+    /// Surveys the cluster again, because other commands may have changed it meanwhile. Waits briefly for a
+    /// cell that cannot confirm its members, as during an election.
     pub(crate) async fn check(cluster: &Cluster, subjects: impl IntoIterator<Item = Subject>) -> Disposal {
         let mut subjects = Vec::from_iter(subjects);
         subjects.sort_by_key(|it| (it.node, it.incarnation.is_none(), it.address.is_empty()));
@@ -118,6 +121,18 @@ impl Disposal {
         if subjects.is_empty() {
             return Disposal::default();
         }
+        let deadline = Instant::now() + contact_time(cluster);
+        loop {
+            let disposal = Disposal::check_once(cluster, &subjects).await;
+            let is_unchecked = disposal.0.iter().any(|(_, usage)| matches!(usage, Usage::Unchecked(_)));
+            if !is_unchecked || Instant::now() >= deadline {
+                return disposal;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn check_once(cluster: &Cluster, subjects: &[Subject]) -> Disposal {
         let survey = Survey::take(cluster).await;
         let mut verdicts = Vec::new();
         for subject in subjects {
@@ -125,7 +140,7 @@ impl Disposal {
                 Usage::Unchecked(_) if subject.has_retired(cluster).await => Usage::Disposable,
                 usage => usage,
             };
-            verdicts.push((subject, usage));
+            verdicts.push((subject.clone(), usage));
         }
         Disposal(verdicts)
     }
