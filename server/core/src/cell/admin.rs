@@ -67,7 +67,10 @@ impl Cell {
 
     /// Explains a rejection of the peer `node` if its `epoch` shows that a restore has omitted this replica.
     pub fn describe_mixed_restore(&self, node: NodeId, epoch: Epoch) -> Option<String> {
-        let old_epoch = self.epoch().filter(|own| *own < epoch)?;
+        // A replica that has restarted without a majority may have applied nothing. Its log still shows the
+        // epoch, because a restored log begins after a snapshot.
+        let own = self.epoch().or_else(|| self.raft.has_first_entry().then_some(Epoch(0)));
+        let old_epoch = own.filter(|own| *own < epoch)?;
         let old = self.config.node;
         Some(format!(
             "node {node} was restored with epoch {epoch}, but node {old} still has the data of epoch \

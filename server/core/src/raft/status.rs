@@ -53,6 +53,11 @@ impl Raft {
         self.durability.durable_index()
     }
 
+    /// Whether the log has an entry with index 1.
+    pub(crate) fn has_first_entry(&self) -> bool {
+        self.log.base() == LogIndex(0) && self.log.last_index() > LogIndex(0)
+    }
+
     /// The last index of the log.
     pub fn last_index(&self) -> LogIndex {
         self.log.last_index()

@@ -1,11 +1,25 @@
 //! A restore that does not give all members the same state (`docs/ops/restore.md`).
 
+use lockstep_wire::CellId;
+
 use crate::cli::await_stderr;
+use crate::connection::Connection;
 use crate::support::groups::Fleet;
+use crate::{WAIT_TIMEOUT, wait_until};
+
+/// Waits until a node has the first entry of both cells on its disk. The other nodes can commit without it.
+fn await_stored(fleet: &Fleet, node: u8) {
+    for cell in [CellId(0), CellId(1)] {
+        wait_until("the node has stored an entry", WAIT_TIMEOUT, || {
+            Connection::open(fleet.client(node), cell).ok()?.status().ok().filter(|status| status.durable > 0)
+        });
+    }
+}
 
 /// Returns three stopped nodes, with a backup in the file `backup`.
 fn stopped_fleet() -> Fleet {
     let mut fleet = Fleet::start(3, 2);
+    (1..=3).for_each(|node| await_stored(&fleet, node));
     fleet.cli(1).ok("snapshot save backup");
     (1..=3).for_each(|node| fleet.kill(node));
     fleet
@@ -62,6 +76,22 @@ fn old_node_among_restored_ones_is_named_and_can_be_restored_too() {
     fleet.offline().ok(&restore_line(&fleet, 1, "--grace 0s"));
     fleet.start_nodes(&[1]);
     fleet.cli(1).eventually("health", 0, "healthy");
+}
+
+/// A node stores its commit index once per second, and applies nothing beyond that without a leader.
+#[test]
+fn old_node_that_has_applied_nothing_is_named() {
+    let mut fleet = Fleet::start(3, 2);
+    await_stored(&fleet, 1);
+    fleet.kill(1);
+    fleet.cli(2).ok("snapshot save backup");
+    (2..=3).for_each(|node| fleet.kill(node));
+    restore(&mut fleet, &[2, 3], "--grace 0s");
+    fleet.start_nodes(&[1, 2]);
+    await_stderr(
+        fleet.process(1),
+        "node 2 was restored with epoch 1, but node 1 still has the data of epoch 0",
+    );
 }
 
 #[test]
@@ -121,6 +151,11 @@ fn no_cell_bootstraps_if_the_members_restored_one_cell_differently() {
     restore(&mut fleet, &[1, 3], "--grace 0s");
     restore(&mut fleet, &[2], "--grace 0s later");
     fleet.start_nodes(&[1, 2, 3]);
-    await_stderr(fleet.process(1), "cell 0 is not bootstrapped: node 2 has a different initial state");
+    // The rejections of a peer share one rate limit, so the log can name either cell and either node.
+    await_stderr(fleet.process(1), "has a different initial state");
     cli.eventually("health", 2, "2 of 2 cells; initial states differ");
+    for node in 1..=3 {
+        let log = fleet.process(node).stderr();
+        assert!(!log.contains("cell bootstrapped"), "{log}");
+    }
 }
