@@ -24,6 +24,8 @@ const WRITE_DURATION: Duration = Duration::from_millis(600);
 /// Size of each writer's file. Writes wrap around.
 const FILE_BYTES: u64 = 4 * 1024 * 1024;
 const BLOCK_BYTES: usize = 4096;
+/// Size of the writes that fill a file. Each waits for the disk and then for a CPU, so they must be few.
+const FILL_BYTES: usize = 1024 * 1024;
 
 /// The measured performance of a host.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -87,8 +89,8 @@ fn create_scratch_file(directory: &Path, number: u32) -> io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::DIRECT | OFlags::CLOEXEC;
     let file = open_or_buffered(CWD, &path, flags)?;
     fs::remove_file(&path)?;
-    let zeros = AlignedBuf::zeroed(BLOCK_BYTES);
-    for offset in (0..FILE_BYTES).step_by(BLOCK_BYTES) {
+    let zeros = AlignedBuf::zeroed(FILL_BYTES);
+    for offset in (0..FILE_BYTES).step_by(FILL_BYTES) {
         write(&file, &zeros, offset, ReadWriteFlags::empty())?;
     }
     rustix::fs::fsync(&file)?;
