@@ -224,7 +224,7 @@ impl Cluster {
         wait_until("a leader", WAIT_TIMEOUT, || self.leader_among(&all, cell))
     }
 
-    /// Waits until a node has applied everything that the other nodes have committed so far.
+    /// Waits until a node has stored and applied everything that the other nodes have committed so far.
     #[track_caller]
     pub fn await_caught_up(&self, index: usize, cell: CellId) {
         let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != index).collect();
@@ -232,11 +232,12 @@ impl Cluster {
             others.iter().filter_map(|other| self.node_status(*other, cell)).map(|status| status.committed);
         let committed = committed.max().expect("no other node is reachable");
         wait_until("the restarted node has caught up", WAIT_TIMEOUT, || {
-            self.node_status(index, cell).filter(|status| status.applied >= committed)
+            self.node_status(index, cell).filter(|status| status.applied.min(status.durable) >= committed)
         });
     }
 
-    /// Waits until all running nodes have the same applied index, then asserts that their digests match.
+    /// Waits until all running nodes have stored and applied the same entries, then asserts that their digests
+    /// match.
     #[track_caller]
     pub fn assert_converged(&self, cell: CellId) {
         let running = (0..self.nodes.len()).filter(|index| self.processes[*index].is_some());
@@ -244,7 +245,8 @@ impl Cluster {
         let states = wait_until("all nodes have the same applied index", WAIT_TIMEOUT, || {
             let status: Option<Vec<_>> = running
                 .iter()
-                .map(|index| self.node_status(*index, cell).map(|status| (status.applied, status.digest)))
+                .map(|index| self.node_status(*index, cell).filter(|status| status.durable >= status.applied))
+                .map(|status| status.map(|status| (status.applied, status.digest)))
                 .collect();
             let status = status?;
             status.iter().all(|(applied, _)| *applied == status[0].0).then_some(status)

@@ -93,6 +93,8 @@ pub struct NodeStatus {
     pub leader: u16,
     /// Commit index.
     pub committed: u64,
+    /// The last index on the node's own disk. A majority of other nodes can commit an entry first.
+    pub durable: u64,
     /// Applied index.
     pub applied: u64,
     /// State digest.
@@ -284,6 +286,7 @@ impl Connection {
             term: status.term.0,
             leader: status.leader.0,
             committed: status.committed.0,
+            durable: status.durable.0,
             applied: status.applied.0,
             digest: status.digest,
             sessions: status.sessions,

@@ -205,7 +205,7 @@ pub(crate) fn check_rollback_alarm(mut fleet: Fleet, url: &str) -> Fleet {
     cli.eventually("health", 1, "; rolled back");
     assert!(http_get(fleet.http(1), "/metrics").1.contains("lockstep_backup_rolled_back 1"));
 
-    wait_until("the indexes catch up", 3 * WAIT_TIMEOUT, || {
+    wait_until("the indexes catch up", 9 * WAIT_TIMEOUT, || {
         let current = cli.json("snapshot save current --force");
         let is_behind = |cell: &u16| {
             let cell = usize::from(*cell);

@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Instant;
 
 use serde_json::Value;
 
@@ -137,8 +138,15 @@ impl Cli {
     /// Repeats a command until [`Cli::expect`] would pass.
     #[track_caller]
     pub(crate) fn eventually(&self, line: &str, code: i32, text: &str) -> Output {
+        let start = Instant::now();
         wait_until(&format!("{line}: {code}, {text:?}"), WAIT_TIMEOUT, || {
-            Some(self.run(line)).filter(|output| output.matches(code, text))
+            let output = self.run(line);
+            if output.matches(code, text) {
+                return Some(output);
+            }
+            // The harness shows this only if the test fails.
+            eprintln!("{line}: after {:.1?}: {output:?}", start.elapsed());
+            None
         })
     }
 

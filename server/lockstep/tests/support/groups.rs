@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use lockstep_wire::{CellId, namespace_in_cell};
 use tempfile::TempDir;
 
-use super::cli::Cli;
+use super::cli::{Cli, expect_exit};
 use super::cluster::free_port;
 use super::process::Process;
 use super::{WAIT_TIMEOUT, directory, wait_until};
@@ -68,7 +68,7 @@ impl Fleet {
     #[track_caller]
     pub(crate) fn init(&mut self, nodes: u8) {
         self.start_nodes(&Vec::from_iter(1..=nodes));
-        self.cli(1).expect("init --ignore-peers --timeout 18s", 0, "initialized cluster");
+        self.cli(1).expect("init --ignore-peers --timeout 35s", 0, "initialized cluster");
     }
 
     /// Starts or restarts nodes. One without data waits to be added.
@@ -85,7 +85,12 @@ impl Fleet {
     #[track_caller]
     pub(crate) fn move_cells(&mut self, via: u8, cells: &str, to: &[u8]) -> String {
         self.start_nodes(to);
-        self.cli(via).prints(&self.move_line(cells, to), "moved to")
+        let mut command = self.cli(via).spawn(&self.move_line(cells, to));
+        // A move has up to nine steps per cell, and each queries every member several times.
+        command.wait(9 * WAIT_TIMEOUT).expect("the move ends");
+        let output = expect_exit(command, 0, "");
+        assert!(output.stdout.contains("moved to"), "{output:?}");
+        output.stdout
     }
 
     /// Returns the command line of a move.

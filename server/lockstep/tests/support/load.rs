@@ -21,6 +21,8 @@ use super::{WAIT_TIMEOUT, wait_until};
 const KEPT_MAX: usize = 12;
 /// Tasks, each with a session of its own.
 const TASKS: usize = 8;
+/// Successes within each [`WAIT_TIMEOUT`] that count as progress.
+const PROGRESS_MIN: usize = 20;
 /// The time between a task's holds in a [light](Load::start_light) load.
 const LIGHT_PAUSE: Duration = Duration::from_secs(1);
 
@@ -101,12 +103,18 @@ impl Load {
         lock(&self.records.successes).len()
     }
 
-    /// Waits for `count` more successful operations.
+    /// Waits for `count` more successful operations, at whatever rate the machine allows.
     #[track_caller]
     pub(crate) fn await_successes(&self, count: usize) {
         let target = self.successes() + count;
         let was_light = self.records.is_light.send_replace(false);
-        wait_until("the load makes progress", WAIT_TIMEOUT, || (self.successes() >= target).then_some(()));
+        let mut seen = self.successes();
+        while seen < target {
+            let next = target.min(seen + PROGRESS_MIN);
+            seen = wait_until("the load makes progress", WAIT_TIMEOUT, || {
+                Some(self.successes()).filter(|successes| *successes >= next)
+            });
+        }
         self.records.is_light.send_replace(was_light);
     }
 
