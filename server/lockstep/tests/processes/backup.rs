@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::corruption::{contents, flip_bit};
 use crate::load::Load;
 use crate::log::recycle_wal;
-use crate::nodes::{configure, connect, kill_all, reformat, start_cluster};
+use crate::nodes::{configure, connect, kill_all, reformat, start_cluster, start_steady_cluster};
 use crate::process::{SINGLE_CELL, Signal, layout};
 use crate::session::RawSession;
 use crate::worker::Worker;
@@ -69,15 +69,27 @@ fn fill(cluster: &Cluster) {
 
 #[test]
 fn save_continues_on_new_leader_after_freeze() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     fill(&cluster);
     let leader = cluster.leader(CELL);
     let cli = Cli::of(&cluster).at(&[cluster.nodes[leader].client]);
     let staging = cluster.nodes[leader].data.join(FileName::SnapshotStaging { cell: CELL }.to_string());
-    let mut saving = cli.spawn("snapshot save backup");
-    wait_until("the leader takes a snapshot", WAIT_TIMEOUT, || staging.exists().then_some(()));
-    cluster.process(leader).freeze();
-    assert!(saving.is_running(), "the snapshot was too quick");
+    // The snapshot is short, so a test that stalls can miss it.
+    let saving = wait_until("the leader is frozen during a save", 3 * WAIT_TIMEOUT, || {
+        let mut saving = cli.spawn("snapshot save backup --force");
+        wait_until("the leader takes a snapshot", WAIT_TIMEOUT, || {
+            (staging.exists() || !saving.is_running()).then_some(())
+        });
+        cluster.process(leader).freeze();
+        if saving.is_running() {
+            return Some(saving);
+        }
+        cluster.process(leader).signal(Signal::CONT);
+        expect_exit(saving, 0, "");
+        // Without a new entry, the next save would reuse the snapshot.
+        cli.ok("lock /ls/demo/job -- true");
+        None
+    });
     expect_exit(saving, 0, "");
     let report = cli.json("snapshot inspect backup");
     assert!(report["snapshots"][0]["holds"].as_u64() >= Some(2_400), "{report}");
@@ -87,7 +99,7 @@ fn save_continues_on_new_leader_after_freeze() {
 
 #[test]
 fn backup_under_load_restores_above_every_token() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     let cli = Cli::of(&cluster);
     let load = Load::start_light(&cluster.endpoints(), "load");
     recycle_wal(&cluster, cluster.leader(CELL));
@@ -145,7 +157,7 @@ fn backup_under_load_restores_above_every_token() {
 /// Two of three machines are permanently lost.
 #[test]
 fn restore_from_surviving_node_stays_above_acknowledged_tokens() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     let cli = Cli::of(&cluster);
     recycle_wal(&cluster, cluster.leader(CELL));
     let old = Worker::start(&cluster, CELL, 40);

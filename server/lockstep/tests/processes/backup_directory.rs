@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::cli::{Cli, await_stderr, expect_exit, number};
 use crate::cluster::Cluster;
+use crate::nodes::STEADY;
 use crate::process::{Process, Signal};
 use crate::support::backups::{Location, check_epoch_claims, check_missing_location, check_rollback_alarm};
 use crate::support::groups::Fleet;
@@ -186,7 +187,7 @@ fn only_a_successful_backup_clears_the_rollback_alert() {
 
 #[test]
 fn leader_without_a_schedule_makes_backups_overdue_after_an_interval() {
-    let mut fleet = Fleet::configure(3, 1, "timing.rebalance_delay_ms = 0");
+    let mut fleet = Fleet::configure(3, 1, STEADY);
     create_location(&fleet);
     fleet.init(3);
     let cli = fleet.offline().at(&[1, 2, 3].map(|node| fleet.client(node)));

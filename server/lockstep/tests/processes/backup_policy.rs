@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::cli::{Cli, await_stderr};
+use crate::nodes::STEADY;
 use crate::support::groups::Fleet;
 use crate::support::http::http_get;
 use crate::{WAIT_TIMEOUT, wait_until};
@@ -13,8 +14,7 @@ const DEFERRED: &str = "deferred the backup of a changed policy";
 
 /// Starts a cluster with hourly backups, and waits for the first.
 fn start(nodes: u8, keep: usize) -> Fleet {
-    let settings =
-        format!("backup = {{ url = 'ROOT/backups', keep = {keep} }}\ntiming.rebalance_delay_ms = 0");
+    let settings = format!("backup = {{ url = 'ROOT/backups', keep = {keep} }}\n{STEADY}");
     let mut fleet = Fleet::configure(nodes, 2, &settings);
     std::fs::create_dir(fleet.offline().path("backups")).unwrap();
     fleet.init(nodes);

@@ -12,7 +12,7 @@ use lockstep_wire::{CellId, Nonce, Retry};
 use crate::cli::{Cli, expect_exit};
 use crate::cluster::Cluster;
 use crate::load::Load;
-use crate::nodes::{connect, kill_all};
+use crate::nodes::{connect, kill_all, start_steady_cluster};
 use crate::process::{Process, SINGLE_CELL, Signal};
 use crate::session::RawSession;
 use crate::{PROGRAM, WAIT_TIMEOUT, wait_until};
@@ -21,7 +21,7 @@ const CELL: CellId = CellId(0);
 
 #[test]
 fn maximum_size_requests_replay_and_larger_ones_are_rejected() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     let mut connection = connect(&cluster, CELL);
     let client_id = "i".repeat(CLIENT_ID_BYTES_MAX);
     let name = format!("{:x<NAME_BYTES_MAX$}", "/ls/bulky/");

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use lockstep_local::latency::latency_limit;
 use lockstep_wire::CellId;
+use lockstep_wire::reply::Reply;
+use lockstep_wire::request::Request;
 
 use crate::cluster::Cluster;
-use crate::connection::Connection;
-use crate::nodes::connect;
-use crate::session::{RawSession, holders};
+use crate::nodes::{connect, start_steady_cluster, start_timed_cluster};
+use crate::session::RawSession;
 use crate::wait_until;
 
 const CELL: CellId = CellId(0);
@@ -30,31 +31,41 @@ fn hold_and_crash(cluster: &Cluster) -> Instant {
 }
 
 /// Returns the time from `renewed` until the lock is free.
-fn await_expiry(connection: &mut Connection, renewed: Instant) -> Duration {
-    wait_until("the holder expires", 6 * TAKEOVER_MIN, || holders(connection, NAME).is_empty().then_some(()));
+fn await_expiry(cluster: &Cluster, renewed: Instant) -> Duration {
+    let mut connection = connect(cluster, CELL);
+    wait_until("the holder expires", 6 * TAKEOVER_MIN, || {
+        if let Ok(response) = connection.call(&Request::GetLock { name: NAME })
+            && let Reply::Lock(lock) = response.reply()
+        {
+            return (lock.holders_total == 0).then_some(());
+        }
+        // The leader has changed, or is stalled.
+        connection = connect(cluster, CELL);
+        None
+    });
     renewed.elapsed()
 }
 
 #[test]
 fn stable_leader_leaves_the_margin_after_a_holders_deadline() {
-    let cluster = Cluster::start(3);
+    let cluster = start_steady_cluster();
     let renewed = hold_and_crash(&cluster);
-    let freed = await_expiry(&mut connect(&cluster, CELL), renewed);
+    let freed = await_expiry(&cluster, renewed);
     println!("free after {freed:?}");
     assert!(freed >= TAKEOVER_MIN, "free after {freed:?}");
-    assert!(freed < latency_limit(TAKEOVER_MIN + LATE_MAX), "free after {freed:?}");
+    assert!(freed < TAKEOVER_MIN + latency_limit(LATE_MAX), "free after {freed:?}");
 }
 
 #[test]
 fn new_leader_leaves_the_margin_after_a_holders_deadline() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_timed_cluster();
     let renewed = hold_and_crash(&cluster);
     let leader = cluster.leader(CELL);
     // The leader has just logged half a TTL of silence, so the failover itself adds almost no time.
     thread::sleep(Duration::from_millis(5_150).saturating_sub(renewed.elapsed()));
     cluster.kill(leader);
-    let freed = await_expiry(&mut connect(&cluster, CELL), renewed);
+    let freed = await_expiry(&cluster, renewed);
     println!("free after {freed:?}");
     assert!(freed >= TAKEOVER_MIN, "free after {freed:?}");
-    assert!(freed < latency_limit(TAKEOVER_MIN + Duration::from_secs(2)), "free after {freed:?}");
+    assert!(freed < TAKEOVER_MIN + latency_limit(Duration::from_secs(2)), "free after {freed:?}");
 }

@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use crate::cli::{Cli, await_stderr, expect_exit, finish};
 use crate::cluster::Cluster;
 use crate::load::Load;
+use crate::nodes::{STEADY, start_steady_cluster};
 use crate::process::SINGLE_CELL;
 use crate::{WAIT_TIMEOUT, env_number, wait_until};
 
@@ -53,7 +54,7 @@ fn killed_leader_is_replaced_without_data_loss() {
 
 #[test]
 fn member_relays_a_transfer_to_a_leader_whose_name_does_not_resolve() {
-    let mut cluster = Cluster::format(3, SINGLE_CELL, "");
+    let mut cluster = Cluster::format(3, SINGLE_CELL, STEADY);
     let cli = Cli::of(&cluster);
     let listed = format!("client = '{}'", cluster.nodes[0].client);
     for file in ["node-2.toml", "node-3.toml"] {
@@ -71,7 +72,7 @@ fn member_relays_a_transfer_to_a_leader_whose_name_does_not_resolve() {
 
 #[test]
 fn transfer_leader_fails_no_call() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     let cli = Cli::of(&cluster);
     let load = Load::start(&cluster.endpoints(), "moved");
     let leader_id = |cluster: &Cluster| cluster.leader(CELL) + 1;
@@ -84,8 +85,8 @@ fn transfer_leader_fails_no_call() {
         assert_eq!(leader_id(&cluster), to);
     }
     let from = leader_id(&cluster);
-    let log = cluster.process(from - 1).stderr();
-    assert!(log.contains("INFO stepped down as planned") && !log.contains("WARN lost leadership"), "{log}");
+    let log = await_stderr(cluster.process(from - 1), "INFO stepped down as planned");
+    assert!(!log.contains("WARN lost leadership"), "{log}");
     let cell = &cli.json("transfer-leader")["cells"][0];
     assert!(cell["from"] == from && cell["leader"] != from, "{cell}");
 
@@ -115,7 +116,7 @@ fn transfer_leader_fails_no_call() {
 
 #[test]
 fn admin_commands_wait_for_a_leader() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     let leader = cluster.leader(CELL);
     let cli = Cli::of(&cluster).at(&[cluster.nodes[(leader + 1) % 3].client]);
     // Kill the leader last, so that the survivor cannot win an election in between.

@@ -112,7 +112,7 @@ fn stray_node_at_old_address_is_not_taken_for_member() {
 /// A joining node is already connected when a different incarnation is added under its id.
 #[test]
 fn joining_node_is_rejected_once_its_id_is_taken() {
-    let cluster = Cluster::start(3);
+    let cluster = start_steady_cluster();
     format_stray(&cluster, 4);
     let stray = start_stray(&cluster, 4, free_port());
     await_stderr(&stray, "cell bootstrapped");

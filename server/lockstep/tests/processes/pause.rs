@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::cluster::Cluster;
 use crate::connection::{Connection, leader};
 use crate::load::client_config;
-use crate::nodes::connect;
+use crate::nodes::{connect, start_timed_cluster};
 use crate::session::{RawSession, holders};
 use crate::{WAIT_TIMEOUT, block_on, wait_until};
 
@@ -42,7 +42,7 @@ fn send_leader_requests(connection: &mut Connection, client: &mut RawSession, na
 
 #[test]
 fn paused_leader_is_replaced_and_acknowledges_nothing_on_resume() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_timed_cluster();
     let mut to_old = connect(&cluster, CELL);
     let old = usize::from(to_old.node.0) - 1;
     let mut client = RawSession::open(&mut to_old, "holder", 30_000);

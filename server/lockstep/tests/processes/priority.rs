@@ -7,6 +7,7 @@ use crate::cli::{Cli, await_stderr};
 use crate::cluster::Cluster;
 use crate::load::Load;
 use crate::process::layout;
+use crate::support::tls::SLOW_ELECTIONS;
 use crate::{WAIT_TIMEOUT, wait_until};
 
 const CELLS: u16 = 4;
@@ -22,7 +23,9 @@ fn await_shares(cluster: &Cluster, expected: [usize; 3]) {
 
 #[test]
 fn leaders_follow_priorities_across_transfers_and_restarts() {
-    let mut cluster = Cluster::format(3, layout(CELLS, 1), "timing.rebalance_delay_ms = 1000");
+    // Each unplanned election would double the delay.
+    let settings = format!("timing.rebalance_delay_ms = 2500\n{SLOW_ELECTIONS}");
+    let mut cluster = Cluster::format(3, layout(CELLS, 1), &settings);
     let cli = Cli::of(&cluster);
     for file in ["node-2.toml", "node-3.toml"] {
         cli.write(file, &format!("leader_priority = 2\n{}", cli.read(file)));

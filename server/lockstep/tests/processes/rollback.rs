@@ -4,7 +4,7 @@ use lockstep_wire::CellId;
 
 use crate::cli::{Cli, await_stderr, number};
 use crate::cluster::Cluster;
-use crate::nodes::{await_retired, kill_all};
+use crate::nodes::{STEADY, await_retired, kill_all, start_steady_cluster};
 
 const CELL: CellId = CellId(0);
 
@@ -31,7 +31,7 @@ fn write_entries(cluster: &Cluster) {
 
 #[test]
 fn rolled_back_majority_fails_health_and_cannot_remove_the_intact_node() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     let cli = Cli::of(&cluster);
     write_entries(&cluster);
     kill_all(&mut cluster);
@@ -67,7 +67,7 @@ fn rolled_back_majority_fails_health_and_cannot_remove_the_intact_node() {
 
 #[test]
 fn rolled_back_follower_stays_out_until_it_is_replaced() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = start_steady_cluster();
     let cli = Cli::of(&cluster);
     write_entries(&cluster);
     let victim = (cluster.leader(CELL) + 1) % 3;
@@ -91,7 +91,7 @@ fn rolled_back_follower_stays_out_until_it_is_replaced() {
 
     cluster.start_node(leader);
     cli.eventually("health", 1, &format!("lockstep members replace {id} "));
-    let new = cluster.add_node("");
+    let new = cluster.add_node(STEADY);
     cli.eventually(&format!("members replace {id} {}", cluster.nodes[new].client), 0, "");
     await_retired(cluster.process(victim), 1);
     cli.eventually("health", 0, "healthy");

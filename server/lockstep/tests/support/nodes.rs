@@ -1,17 +1,27 @@
 //! Starts, stops and reconfigures the nodes of a cluster.
 
+use lockstep_local::latency::checks_latency;
 use lockstep_wire::CellId;
 
 use super::cluster::{Cluster, SEGMENT_MIB, config};
 use super::connection::{Connection, leader};
 use super::process::{Layout, Process, SINGLE_CELL, Signal, format};
-use super::tls::SLOW_ELECTIONS;
 use super::{WAIT_TIMEOUT, wait_until};
+
+/// Settings under which a leader changes only if the test causes it, even on a busy machine.
+pub(crate) const STEADY: &str =
+    "timing.election_ms_min = 2000\ntiming.election_ms_max = 2500\ntiming.rebalance_delay_ms = 0";
 
 /// Starts a cluster, and waits until every cell has a leader.
 #[track_caller]
 pub(crate) fn start_cluster(nodes: u16, layout: Layout) -> Cluster {
-    let mut cluster = Cluster::format(nodes, layout, "");
+    start_configured(nodes, layout, "")
+}
+
+/// Like [`start_cluster`], with extra settings.
+#[track_caller]
+pub(crate) fn start_configured(nodes: u16, layout: Layout, extra_config: &str) -> Cluster {
+    let mut cluster = Cluster::format(nodes, layout, extra_config);
     cluster.start_all();
     for cell in 0..layout.cells {
         cluster.leader(CellId(cell));
@@ -22,11 +32,14 @@ pub(crate) fn start_cluster(nodes: u16, layout: Layout) -> Cluster {
 /// Starts three nodes whose leader changes only if the test causes it, even on a busy machine.
 #[track_caller]
 pub(crate) fn start_steady_cluster() -> Cluster {
-    let mut cluster =
-        Cluster::format(3, SINGLE_CELL, &format!("timing.rebalance_delay_ms = 0\n{SLOW_ELECTIONS}"));
-    cluster.start_all();
-    cluster.leader(CellId(0));
-    cluster
+    start_configured(3, SINGLE_CELL, STEADY)
+}
+
+/// Like [`start_steady_cluster`], for a test that times a failover. If latency is checked, the nodes have the
+/// default timeouts.
+#[track_caller]
+pub(crate) fn start_timed_cluster() -> Cluster {
+    if checks_latency() { Cluster::start(3) } else { start_steady_cluster() }
 }
 
 /// Connects to the leader of a cell, once it serves.
