@@ -1,6 +1,6 @@
 //! Hostile input on both ports is rejected, is logged at a limited rate, and does not affect other clients.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,8 +22,9 @@ use lockstep_wire::{
 };
 use socket2::{Domain, Socket, Type};
 
+use crate::cli::await_stderr;
 use crate::cluster::Cluster;
-use crate::connection::{Connection, NodeStatus, hello, leader, read_frame};
+use crate::connection::{Connection, NodeStatus, Response, hello, leader, read_frame};
 use crate::process::{SINGLE_CELL, layout, run};
 use crate::support::reserve_files;
 use crate::{WAIT_TIMEOUT, wait_until};
@@ -33,8 +34,10 @@ const CELL: CellId = CellId(0);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5 + 3);
 /// Latency limit for a well-behaved client.
 const LATENCY_MAX: Duration = Duration::from_secs(1);
+const PROTOCOL_ERROR: &str = "closed connection: protocol error";
 /// Prevents spurious elections, so that any state change is due to the bad input.
-const SLOW_ELECTIONS: &str = "timing.election_ms_min = 5000\ntiming.election_ms_max = 6000\n";
+const SLOW_ELECTIONS: &str =
+    "timing.election_ms_min = 5000\ntiming.election_ms_max = 6000\ntiming.rebalance_delay_ms = 0\n";
 
 fn stable_cluster() -> (Cluster, usize) {
     let mut cluster = Cluster::format(3, SINGLE_CELL, SLOW_ELECTIONS);
@@ -49,6 +52,14 @@ fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect_timeout(&address, WAIT_TIMEOUT).expect("connect failed");
     stream.set_nodelay(true).expect("an option can be set");
     stream
+}
+
+/// Connects from `127.0.0.host`.
+fn connect_as_host(host: u8, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into())?;
+    socket.connect_timeout(&address.into(), WAIT_TIMEOUT)?;
+    Ok(socket.into())
 }
 
 /// Reads until the peer closes the connection. Returns `None` on timeout.
@@ -110,16 +121,24 @@ fn invalid_hellos() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
+/// Reads a lock over a new connection. A [`Connection`] would give up before the latency limit.
+fn read_lock(endpoint: SocketAddr) -> io::Result<Response> {
+    let mut stream = connect(endpoint);
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    stream.write_all(&hello(CELL, ClusterId::default(), Role::Client))?;
+    read_frame(&mut stream)?;
+    let mut request = Vec::new();
+    Request::GetLock { name: "/ls/good/client" }.encode(CELL, Correlation(1), &mut request);
+    stream.write_all(&request)?;
+    read_frame(&mut stream)
+}
+
 /// Connects and reads in a loop until stopped, recording the worst latency.
 fn good_client(endpoint: SocketAddr, stop: &AtomicBool, slowest: &Mutex<Duration>) {
     while !stop.load(Ordering::Relaxed) {
         let start = Instant::now();
-        let served = Connection::open(endpoint, CELL).and_then(|mut connection| {
-            connection.call(&Request::GetLock { name: "/ls/good/client" }).map(|response| {
-                assert!(matches!(response.reply(), Reply::Lock(_)), "{:?}", response.reply());
-            })
-        });
-        served.expect("a good client is served");
+        let response = read_lock(endpoint).expect("a good client is served");
+        assert!(matches!(response.reply(), Reply::Lock(_)), "{:?}", response.reply());
         let mut slowest = slowest.lock().expect("mutex poisoned");
         *slowest = slowest.max(start.elapsed());
         drop(slowest);
@@ -158,8 +177,12 @@ pub(crate) struct NodeState {
 }
 
 pub(crate) fn node_state(cluster: &Cluster, index: usize) -> NodeState {
+    // The followers can commit an entry before the leader's own write has ended.
+    let is_stored = |status: &NodeStatus| status.committed > 0 && status.durable >= status.committed;
     let NodeStatus { term, leader, sessions, locks, .. } =
-        cluster.node_status(index, CELL).expect("no reply from the node");
+        wait_until("the node has stored its committed entries", WAIT_TIMEOUT, || {
+            cluster.node_status(index, CELL).filter(is_stored)
+        });
     let data = cluster.nodes[index].data.display().to_string();
     let (status, stdout, stderr) = run(["wal", "inspect", &data, "--entries"]);
     assert!(status.success() && stdout.contains("noop"), "{stdout}{stderr}");
@@ -168,7 +191,7 @@ pub(crate) fn node_state(cluster: &Cluster, index: usize) -> NodeState {
 }
 
 fn bad_lines(stderr: &str) -> usize {
-    stderr.lines().filter(|line| line.contains("closed connection: protocol error")).count()
+    stderr.lines().filter(|line| line.contains(PROTOCOL_ERROR)).count()
 }
 
 /// Time allowed for closing a connection that sent bad input. It is shorter than the handshake timeout, which
@@ -215,7 +238,7 @@ fn invalid_hello_closes_only_that_connection() {
     let seconds = usize::try_from(start.elapsed().as_secs()).expect("seconds fit in usize");
     for at in 0..3 {
         assert!(cluster.process(at).is_running());
-        let stderr = cluster.process(at).stderr();
+        let stderr = await_stderr(cluster.process(at), PROTOCOL_ERROR);
         let lines = bad_lines(&stderr);
         assert!((1..=seconds + 2).contains(&lines), "{lines} lines in {seconds} s:\n{stderr}");
     }
@@ -234,7 +257,7 @@ fn bad_input_logging_is_rate_limited() {
         }
     });
     let seconds = usize::try_from(start.elapsed().as_secs()).expect("seconds fit in usize");
-    let stderr = cluster.process(leader).stderr();
+    let stderr = await_stderr(cluster.process(leader), PROTOCOL_ERROR);
     let lines = bad_lines(&stderr);
     assert!((1..=seconds + 2).contains(&lines), "{lines} lines in {seconds} s:\n{stderr}");
     assert!(stderr.contains("127.0.0.1:"), "the log must name the sender: {stderr}");
@@ -252,9 +275,12 @@ fn idle_connections_use_little_memory_and_block_no_client() {
     let memory = cluster.process(leader).memory_kib();
     let mut grown = 0;
     let process = cluster.processes[leader].take().expect("the node runs");
+    // A full port evicts a client of the flooding host that stalls between its connect and its Hello.
+    let host = if checks_latency() { 1 } else { 2 };
     with_good_client(&cluster, leader, || {
+        let ports = (0..count).map(|at| if at % 8 == 0 { peer } else { client });
         let mut silent: Vec<TcpStream> =
-            (0..count).map(|at| connect(if at % 8 == 0 { peer } else { client })).collect();
+            ports.map(|port| connect_as_host(host, port).expect("connect failed")).collect();
         grown = process.memory_kib().saturating_sub(memory);
         let start = Instant::now();
         for stream in &mut silent {
@@ -270,7 +296,7 @@ fn idle_connections_use_little_memory_and_block_no_client() {
     println!("{count} silent connections: {grown} KiB");
     assert!(grown < 16 * 1024, "{count} silent connections cost {grown} KiB");
     assert_eq!(node_state(&cluster, leader), before);
-    let stderr = cluster.process(leader).stderr();
+    let stderr = await_stderr(cluster.process(leader), "timed out waiting for Hello");
     let lines = stderr.lines().filter(|line| line.contains("timed out waiting for Hello")).count();
     assert!((1..=20).contains(&lines), "{lines} lines:\n{stderr}");
 }
@@ -282,11 +308,8 @@ fn fill(client: SocketAddr, count: usize) -> Vec<Connection> {
 
 /// Connects from `127.0.0.host`. Returns `None` unless the Hello is accepted.
 fn connect_from(host: u8, client: SocketAddr) -> Option<TcpStream> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
-    socket.bind(&SocketAddr::from(([127, 0, 0, host], 0)).into()).ok()?;
-    socket.connect_timeout(&client.into(), Duration::from_secs(2)).ok()?;
-    let mut stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
+    let mut stream = connect_as_host(host, client).ok()?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).ok()?;
     stream.write_all(&hello(CELL, ClusterId::default(), Role::Client)).ok()?;
     let status = HelloReply::decode(&read_frame(&mut stream).ok()?.body).ok()?.status;
     (status == Status::Ok).then_some(stream)
@@ -316,7 +339,7 @@ fn client_connections_cannot_lock_out_peers() {
             .ok()
             .filter(|connection| usize::from(connection.leader.0) == leader_index + 1)
     });
-    let stderr = cluster.process(leader_index).stderr();
+    let stderr = await_stderr(cluster.process(leader_index), "too many connections");
     let lines = stderr.lines().filter(|line| line.contains("too many connections")).count();
     assert!((1..=20).contains(&lines), "{lines} lines:\n{stderr}");
     // Freed capacity is reused.
@@ -352,7 +375,7 @@ fn connection_flood_leaves_time_for_handshake() {
     cluster.start_limited(0, "-n 1400");
     drop(leader(&cluster.endpoints(), CELL, WAIT_TIMEOUT));
     let client = cluster.nodes[0].client;
-    // On a busy machine the flood can outlast the grace time. That attempt is inconclusive, so retry.
+    // On a busy machine the flood, or the node's read, can outlast the grace time. That attempt is inconclusive, so retry.
     let grace = Duration::from_millis(200);
     for _ in 0..20 {
         let start = Instant::now();
@@ -361,11 +384,13 @@ fn connection_flood_leaves_time_for_handshake() {
         // Give the node time to accept them all.
         std::thread::sleep(Duration::from_millis(20));
         let sent = slow.write_all(&hello(CELL, ClusterId::default(), Role::Client));
-        if start.elapsed() < grace {
-            sent.expect("the connection is open");
-            slow.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
-            read_frame(&mut slow).expect("handshake failed");
-            return;
+        slow.set_read_timeout(Some(WAIT_TIMEOUT)).expect("a timeout can be set");
+        match sent.and_then(|()| read_frame(&mut slow)) {
+            Ok(_) => return,
+            Err(error) => {
+                let is_evicted = error.kind() != ErrorKind::WouldBlock;
+                assert!(is_evicted && start.elapsed() >= grace, "handshake failed: {error}");
+            }
         }
         drop(crowd);
     }
@@ -560,6 +585,11 @@ fn garbled(session: SessionId) -> Vec<(u16, Vec<u8>)> {
     all
 }
 
+/// Prevents the entries with which a leader records that a session has been silent for half of its TTL.
+fn keep_alive(owner: &mut Connection, session: SessionId) {
+    owner.call(&Request::KeepAlive(Rows::Slice(&[session]))).expect("no reply from the leader");
+}
+
 /// Covers the leader and the followers.
 #[test]
 fn malformed_requests_get_replies_and_are_not_logged() {
@@ -578,6 +608,7 @@ fn malformed_requests_get_replies_and_are_not_logged() {
     for spec in &cluster.nodes {
         let mut connection = Connection::open(spec.client, CELL).expect("handshake failed");
         for chunk in bad.chunks(100) {
+            keep_alive(&mut owner, session);
             let mut bytes = Vec::new();
             for ((kind, body), correlation) in chunk.iter().zip(1..) {
                 bytes.extend(framed(*kind, CELL, correlation, body));
@@ -681,6 +712,7 @@ fn invalid_requests_are_rejected_and_not_logged() {
     ];
     let mut entered = Vec::new();
     for (case, request) in &bad {
+        keep_alive(&mut owner, session);
         let entries = node_state(&cluster, leader_index).entries;
         let response = owner.call(request).expect("no reply");
         if *case != "a name of 512 bytes" {
