@@ -121,7 +121,8 @@ fn assert_serves_with_warning(mount: &str, warning: &str) {
         );
         command.arg(&cluster.nodes[0].config);
         let node = Process::spawn(command);
-        Cli::of(&cluster).ok("init --ignore-peers");
+        // The timeout includes the run of `check-host`.
+        Cli::of(&cluster).ok("init --ignore-peers --timeout 35s");
         assert!(startup_log(&node).contains(warning));
         Cli::of(&cluster).ok("lock /ls/a/b -- true");
         assert!(node.stdout().contains(warning), "{}", node.stdout());

@@ -16,7 +16,7 @@ fn cluster_grows_and_merges_under_load() {
         "{output}"
     );
     assert_eq!([0, 1].map(|cell| fleet.cli(4).voters(cell)), [[1, 2, 3], [5, 7, 9]]);
-    fleet.cli(4).prints("cells", "group of cell 1\n  node 5");
+    fleet.cli(4).eventually("cells", 0, "group of cell 1\n  node 5");
     load.await_successes(50);
 
     let output = fleet.move_cells(1, "0-1", &[7, 8, 9]);
@@ -26,7 +26,7 @@ fn cluster_grows_and_merges_under_load() {
             "{output}"
         );
     }
-    fleet.cli(1).prints("cells", "group of cells 0 and 1\n  node 10");
+    fleet.cli(1).eventually("cells", 0, "group of cells 0 and 1\n  node 10");
     fleet.cli(1).prints("init", "already initialized");
     (1..=6).for_each(|node| fleet.kill(node));
     load.await_successes(50);

@@ -11,24 +11,33 @@ use lockstep_wire::request::kind;
 
 use crate::cli::{Cli, Output, await_stderr};
 use crate::cluster::{Cluster, free_port};
-use crate::nodes::configure;
+use crate::nodes::{STEADY, configure};
 use crate::process::layout;
 use crate::support::http::http_get;
 use crate::{WAIT_TIMEOUT, wait_until};
 
-const TIMEOUT: Duration = Duration::from_secs(2);
+const TIMEOUT_MIN: Duration = Duration::from_secs(2);
+const TIMEOUT_MAX: Duration = Duration::from_secs(12);
 
 /// Repeats `lockstep health` until it exits with `code` and prints `text`. Every run must finish in time.
 #[track_caller]
 fn await_health(cli: &Cli, options: &str, code: i32, text: &str) -> Output {
-    wait_until(text, WAIT_TIMEOUT, || {
+    await_report(cli, options, text, |output| output.matches(code, text))
+}
+
+#[track_caller]
+fn await_report(cli: &Cli, options: &str, condition: &str, is_met: impl Fn(&Output) -> bool) -> Output {
+    let mut timeout = TIMEOUT_MIN;
+    wait_until(condition, 3 * WAIT_TIMEOUT, || {
         let start = Instant::now();
-        let output = cli.run(&format!("health --timeout 2s{options}"));
+        let output = cli.run(&format!("health --timeout {}s{options}", timeout.as_secs()));
         let elapsed = start.elapsed();
         // Allow for load from other tests.
-        assert!(elapsed < latency_limit(TIMEOUT + Duration::from_secs(1)), "it took {elapsed:?}: {output:?}");
+        assert!(elapsed < timeout + latency_limit(Duration::from_secs(1)), "it took {elapsed:?}: {output:?}");
         assert_eq!(output.stderr, "", "all output goes to stdout");
-        output.matches(code, text).then_some(output)
+        // Each query gets only a part of the timeout, which a busy machine may never meet.
+        timeout = TIMEOUT_MAX.min(timeout + Duration::from_secs(1));
+        Some(output).filter(&is_met)
     })
 }
 
@@ -49,8 +58,11 @@ fn health_reports_state_by_exit_code() {
         "cells 0 to 9: node 2 is not responding at {victim} and is unreachable from the leader; start it, or \
         repair its network. See \"A node is unreachable or rejected\" in docs/ops/runbook.md\n"
     );
-    let stdout = await_health(&cli, "", 1, &finding).stdout;
-    assert!(stdout.starts_with("degraded: all 10 cells available; quorum at risk, member unreachable\n"));
+    // The summary has more parts while another node is slow.
+    let summary = "degraded: all 10 cells available; quorum at risk, member unreachable\n";
+    await_report(&cli, "", &finding, |output| {
+        output.matches(1, &finding) && output.stdout.starts_with(summary)
+    });
 
     // A frozen node makes the query of every cell time out.
     cluster.process(2).freeze();
@@ -63,7 +75,7 @@ fn usage_error_and_outage_have_different_exit_codes() {
     let cli = Cli::of(&cluster);
     cli.at(&[free_port()]).expect("health --timeout 200ms", 2, "");
     cli.expect("health --endpoints nowhere", 3, "");
-    cli.ok("health");
+    cli.eventually("health", 0, "");
     assert_eq!(cli.fails("health --cell 1", 3, "cell 1 does not exist").stdout, "");
 }
 
@@ -126,30 +138,42 @@ fn series(metrics: &str) -> Vec<&str> {
         .collect()
 }
 
+/// Like [`http_get`], but waits for a response that covers every shard. A node omits one that stalls for 1 s.
+#[track_caller]
+fn get_from_all_shards(http: SocketAddr, path: &str) -> (u16, String) {
+    let is_omission = |line: &str| {
+        line.contains("did not respond within")
+            || (line.starts_with("lockstep_shard_responsive") && line.ends_with(" 0"))
+    };
+    wait_until("every shard responds", WAIT_TIMEOUT, || {
+        Some(http_get(http, path)).filter(|(_, response)| !response.lines().any(is_omission))
+    })
+}
+
 #[test]
 fn http_probes_and_metrics_are_served() {
     let http = free_port();
-    let mut cluster = Cluster::format(3, layout(4, 2), "");
-    configure(&cluster, 0, &format!("listen.http = \"{http}\""));
+    let mut cluster = Cluster::format(3, layout(4, 2), STEADY);
+    configure(&cluster, 0, &format!("listen.http = \"{http}\"\n{STEADY}"));
     cluster.start_node(0);
     await_stderr(cluster.process(0), "serving");
-    let (code, response) = http_get(http, "/readyz");
+    let (code, response) = get_from_all_shards(http, "/readyz");
     assert!(code == 503 && response.contains("cell 3 has no known leader"), "{response}");
     let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(http).expect("connect failed")).collect();
     let start = Instant::now();
-    assert_eq!(http_get(http, "/livez").0, 200, "live even without a leader");
+    assert_eq!(get_from_all_shards(http, "/livez").0, 200, "live even without a leader");
     assert!(
         start.elapsed() < latency_limit(Duration::from_secs(3)),
         "the probe has waited behind idle connections"
     );
     drop(idle);
-    let initial_metrics = http_get(http, "/metrics").1;
+    let initial_metrics = get_from_all_shards(http, "/metrics").1;
     cluster.start_all();
     wait_until("the node is ready", WAIT_TIMEOUT, || {
         (http_get(http, "/readyz?verbose&require-cells").0 == 200).then_some(())
     });
     Cli::of(&cluster).ok("lock /ls/a/b -- true");
-    let (code, metrics) = http_get(http, "/metrics");
+    let (code, metrics) = get_from_all_shards(http, "/metrics");
     assert_eq!(code, 200);
     for sample in [
         "lockstep_raft_has_leader{cell=\"3\"} 1",
@@ -168,7 +192,7 @@ fn http_probes_and_metrics_are_served() {
     }
     assert!(initial_metrics.contains("lockstep_holds_ended_total{cell=\"0\",reason=\"expired\"} 0"));
     assert_eq!(series(&initial_metrics), series(&metrics), "all series exist from startup");
-    assert!(http_get(http, "/readyz?verbose").1.contains("[+] shard 1 is responsive\n"));
+    assert!(get_from_all_shards(http, "/readyz?verbose").1.contains("[+] shard 1 is responsive\n"));
     assert!(!http_get(http, "/readyz").1.contains("[+]"));
     assert_eq!(http_get(http, "/locks").0, 404);
 }

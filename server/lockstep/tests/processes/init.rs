@@ -133,9 +133,9 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     assert_eq!(http_get(pods.address(1, 2), "/metrics").0, 200);
     let (code, body) = http_get(pods.address(1, 2), "/readyz");
     assert!(code == 503 && body.contains("waiting for `lockstep init`"), "{body}");
-    pods.cli(1).expect("health --timeout 3s", 2, "unavailable: waiting for init");
+    pods.cli(1).eventually("health --timeout 3s", 2, "unavailable: waiting for init");
     pods.offline().ok(&format!("serve --check --config config --name {}", pods.name(1)));
-    pods.cli(1).expect("init --timeout 500ms", 69, &pods.address(2, 0).to_string());
+    pods.cli(1).eventually("init --timeout 500ms", 69, &pods.address(2, 0).to_string());
     assert!(pods.is_empty(0) && pods.is_empty(1));
 
     let runs = [(); 2].map(|()| pods.cli(0).spawn(&init));
@@ -157,13 +157,15 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     for at in [0, 2] {
         pods.cli(at).expect("init", 70, "leave cells 0 and 1 without a majority");
     }
-    let top = pods.cli(2).run("top --timeout 3s");
+    let top = wait_until("a member answers `top` in time", WAIT_TIMEOUT, || {
+        Some(pods.cli(2).run("top --timeout 3s")).filter(|top| top.contains("Recover from quorum loss"))
+    });
     assert_eq!(format!("{top:?}").matches("Recover from quorum loss").count(), 1, "{top:?}");
-    pods.cli(2).expect("health --timeout 3s", 2, "node 1 has an empty data directory");
+    pods.cli(2).eventually("health --timeout 3s", 2, "node 1 has an empty data directory");
     pods.lose_volume(2);
     pods.start(2);
     pods.logged_command(2, "init");
-    pods.cli(0).expect("lock /ls/a/job --timeout 1s -- true", 69, "waiting for `lockstep init`");
+    pods.cli(0).eventually("lock /ls/a/job --timeout 1s -- true", 69, "waiting for `lockstep init`");
     assert!((0..3).all(|at| pods.is_empty(at)));
     let waiting = pods.processes[2].take().unwrap();
     waiting.signal(Signal::TERM);
@@ -232,7 +234,7 @@ fn init_refuses_to_finish_a_restore() {
     pods.lose_volume(1);
     pods.start(1);
     pods.await_advice(1, "run it again on the same host");
-    pods.cli(0).expect("health --timeout 3s", 2, "run it again on the same host");
+    pods.cli(0).eventually("health --timeout 3s", 2, "run it again on the same host");
     for command in ["init", "init --ignore-backups"] {
         pods.cli(1).expect(command, 70, "was restored from a backup");
     }

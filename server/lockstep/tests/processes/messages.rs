@@ -1,10 +1,10 @@
 //! What the client commands tell their user when something goes wrong.
 
-use crate::PROGRAM;
 use crate::cli::{Cli, Output, await_stderr, await_stdout, expect_exit, finish};
 use crate::cluster::Cluster;
 use crate::process::{Process, Signal, run};
 use crate::support::groups::Fleet;
+use crate::{PROGRAM, WAIT_TIMEOUT, short_ttl_s};
 
 /// Returns once the command runs.
 fn spawn_holder(cli: &Cli, ttl: &str) -> Process {
@@ -34,13 +34,14 @@ fn missed_renewal_blames_a_node_only_if_it_does_not_respond() {
     let mut cluster = Cluster::start(1);
     let cli = Cli::of(&cluster);
     let address = cluster.nodes[0].client.to_string();
-    let paused = spawn_holder(&cli, "2s");
+    let ttl = format!("{}s", short_ttl_s(2));
+    let paused = spawn_holder(&cli, &ttl);
     paused.freeze();
     cli.ok("lock /ls/demo/job -- true");
     paused.signal(Signal::CONT);
     assert!(!expect_exit(paused, 76, "paused").contains(&address));
 
-    let cut_off = spawn_holder(&cli, "2s");
+    let cut_off = spawn_holder(&cli, &ttl);
     cluster.process(0).freeze();
     expect_exit(cut_off, 76, &format!("could not be renewed: {address}"));
 }
@@ -72,7 +73,10 @@ fn errors_do_not_echo_huge_arguments() {
     ] {
         let mut command = cli.command(PROGRAM);
         command.args(line.split(' ').map(|word| word.replace("NAME", &name)));
-        let Output { code, stdout, stderr } = finish(Process::spawn(command));
+        let mut process = Process::spawn(command);
+        // An unoptimized build needs over a second of CPU time to look for a similar subcommand.
+        process.wait(6 * WAIT_TIMEOUT).expect("the process exits");
+        let Output { code, stdout, stderr } = finish(process);
         let output = stdout + &stderr;
         let names_the_input = output.contains("/ls/demo/a a") || output.contains("got 100009 bytes");
         assert!(code != Some(0) && names_the_input, "{line}: {output:.500}");

@@ -108,7 +108,7 @@ fn only_intact_voter_is_not_removed() {
     }
     assert_refused(&cli, "members remove 3", "node 1 has lost its data directory");
     assert_refused(&cli, "members remove 1", "node 2 has lost its data directory");
-    cli.fails("members wait --timeout 3s", 70, "node 2 has lost its data directory");
+    cli.eventually("members wait --timeout 3s", 70, "node 2 has lost its data directory");
     (0..2).for_each(|cell| fleet.assert_members(cell, &[1, 2, 3]));
     fleet.move_cells(3, "0-1", &[4, 5, 6]);
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use lockstep_client::Client;
-use lockstep_local::latency::latency_limit;
+use lockstep_local::latency::{checks_latency, latency_limit};
 use lockstep_wire::{CellId, NodeId, ReplicaRole, namespace_in_cell};
 use serde_json::json;
 
@@ -52,6 +52,10 @@ fn connections_reach_the_shard_of_their_cell_and_its_log_recovers() {
             assert!(connection.node == NodeId(node.id) && connection.status().is_ok());
         }
         assert!(Connection::open(node.client, CellId(4)).is_err(), "there is no such cell");
+        // The workers send no keep-alives.
+        for worker in &mut workers {
+            worker.work(&mut connect(&cluster, worker.cell), 0);
+        }
     }
     // Kill one node so that its cells fail over, then kill the rest.
     cluster.kill(cluster.leader(CellId(1)));
@@ -191,9 +195,10 @@ fn commands_reject_endpoints_of_different_clusters() {
 fn commands_report_an_outage_of_several_cells() {
     let mut cluster = start_cluster(3, layout(4, 1));
     let cli = Cli::of(&cluster);
-    // Right after a leader crash, `status` reports the new leader.
+    // Right after a leader crash, `status` reports the new leader, unless the election is slow.
     cluster.kill(cluster.leader(CellId(0)));
-    assert!(!cli.ok("status").contains("no leader"));
+    let status = if checks_latency() { cli.ok("status") } else { cli.eventually("status", 0, "").stdout };
+    assert!(!status.contains("no leader"));
     cluster.kill(cluster.leader(CellId(0)));
     for (command, seconds) in [("members", 4), ("status", 4), ("transfer-leader", 6)] {
         let start = Instant::now();

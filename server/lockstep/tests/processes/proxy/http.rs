@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::task::JoinHandle;
 
 use super::{Dev, LOCK, await_waiters, dev, post_head, run};
-use crate::process;
+use crate::{process, short_ttl_s};
 
 #[test]
 fn one_call_takes_a_lock_and_one_releases_it() {
@@ -58,14 +58,15 @@ fn one_call_takes_a_lock_and_one_releases_it() {
 #[test]
 fn validity_of_a_lease_excludes_its_wait() {
     let dev = dev();
+    let ttl_ms = 1_000 * u64::from(short_ttl_s(2));
     run(async {
         let lease =
-            |key: &str| json!({ "name": LOCK, "key": key.repeat(32), "ttl_ms": 2_000, "wait_ms": 9_000 });
+            |key: &str| json!({ "name": LOCK, "key": key.repeat(32), "ttl_ms": ttl_ms, "wait_ms": 9_000 });
         dev.caller.post("acquire-lease", lease("a")).await;
         let sent = Instant::now();
         let (_, reply) = dev.caller.post("acquire-lease", lease("b")).await;
         let [valid_ms, waited_ms] = ["valid_ms", "waited_ms"].map(|field| reply["grant"][field].as_u64());
-        assert!((Some(1_000)..Some(2_000)).contains(&valid_ms) && waited_ms > Some(1_000), "{reply}");
+        assert!((Some(ttl_ms / 2)..Some(ttl_ms)).contains(&valid_ms) && waited_ms > Some(1_000), "{reply}");
         assert!(Duration::from_millis(waited_ms.unwrap()) < sent.elapsed(), "{reply}");
     });
 }
