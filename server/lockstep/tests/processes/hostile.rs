@@ -284,7 +284,8 @@ fn idle_connections_use_little_memory_and_block_no_client() {
         grown = process.memory_kib().saturating_sub(memory);
         let start = Instant::now();
         for stream in &mut silent {
-            let left = latency_limit(HANDSHAKE_TIMEOUT).saturating_sub(start.elapsed());
+            // The timeout starts when the node accepts a connection, which can be late on a busy machine.
+            let left = latency_limit(HANDSHAKE_TIMEOUT.saturating_sub(start.elapsed()));
             assert!(
                 time_until_closed(stream, left).is_some(),
                 "silent for {:?} and not closed",

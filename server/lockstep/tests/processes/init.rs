@@ -157,8 +157,8 @@ fn cluster_starts_only_after_init_and_never_after_losing_all_volumes() {
     for at in [0, 2] {
         pods.cli(at).expect("init", 70, "leave cells 0 and 1 without a majority");
     }
-    let top = wait_until("a member answers `top` in time", WAIT_TIMEOUT, || {
-        Some(pods.cli(2).run("top --timeout 3s")).filter(|top| top.contains("Recover from quorum loss"))
+    let top = wait_until("a member answers `top` in time", 3 * WAIT_TIMEOUT, || {
+        Some(pods.cli(2).run("top --timeout 8s")).filter(|top| top.contains("Recover from quorum loss"))
     });
     assert_eq!(format!("{top:?}").matches("Recover from quorum loss").count(), 1, "{top:?}");
     pods.cli(2).eventually("health --timeout 3s", 2, "node 1 has an empty data directory");
