@@ -362,13 +362,6 @@ impl CellFindings<'_> {
             );
             self.degraded(Kind::MemberPartitioned, subject, text);
         }
-        if (reply.is_low_on_space || reply.is_disk_full) && !reply.is_directory_lost {
-            self.degraded(
-                Kind::DiskFull,
-                subject,
-                format!("node {node} is out of disk space; free up space"),
-            );
-        }
         if member.is_catching_up {
             let text =
                 format!("node {node} is still receiving a snapshot or a backlog; see `lockstep members`");
@@ -467,7 +460,18 @@ impl CellFindings<'_> {
             );
             self.degraded(Kind::DataDirectoryLost, Some(node), text);
         }
-        let stalled = members.values().flatten().filter(|status| status.is_disk_stalled);
+        let intact = members.values().flatten().filter(|status| !status.is_directory_lost);
+        let full = intact.filter(|status| status.is_low_on_space || status.is_disk_full);
+        for node in full.map(|status| status.node).collect::<BTreeSet<_>>() {
+            self.degraded(
+                Kind::DiskFull,
+                Some(node),
+                format!("node {node} is out of disk space; free up space"),
+            );
+        }
+        // A WAL that waits for space is no sign of a failing disk.
+        let waits_for_space = |status: &StatusInfo| status.is_low_on_space && !status.is_directory_lost;
+        let stalled = members.values().flatten().filter(|it| it.is_disk_stalled && !waits_for_space(it));
         for node in stalled.map(|status| status.node).collect::<BTreeSet<_>>() {
             let text = format!("node {node} is not completing WAL writes; check its disk");
             self.degraded(Kind::DiskStalled, Some(node), text);

@@ -266,6 +266,17 @@ fn members_are_matched_by_id() {
 }
 
 #[test]
+fn full_disk_is_named_without_a_leader() {
+    let members = healthy_except(1, |status| {
+        status.role = ReplicaRole::Follower;
+        status.is_low_on_space = true;
+        status.is_disk_stalled = true;
+    });
+    let text = report(members, 2);
+    assert!(text.contains("node 1 is out of disk space") && !text.contains("disk stalled"), "{text}");
+}
+
+#[test]
 fn one_full_disk_is_degraded_and_a_majority_unavailable() {
     let mut members = healthy_except(2, |status| status.is_low_on_space = true);
     let text = report(members.clone(), 1);
