@@ -226,8 +226,9 @@ fn sparse_copy_regains_its_reserve() {
     cluster.start_all();
     let endpoints = cluster.endpoints();
     let connect = || leader(&endpoints, CELL, WAIT_TIMEOUT);
-    let mut holder = RawSession::open(&mut connect(), "holder", 60_000);
-    let token = holder.lock(&mut connect(), HELD, b"");
+    let mut connection = connect();
+    let mut holder = RawSession::open(&mut connection, "holder", 60_000);
+    let token = holder.lock(&mut connection, HELD, b"");
     cluster.kill(0);
     cli.write("node-1.toml", &cli.read("node-1.toml").replace("data-1", "disk/data"));
     for is_full_at_start in [false, true] {
