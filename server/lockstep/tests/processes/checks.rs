@@ -83,7 +83,7 @@ fn check_host_passes_and_leaves_no_files() {
     lockstep_local::skip_unless!(lockstep_io::probe::io_uring(1 << 20));
     let directory = directory();
     // More cells would need more than 1,024 open files.
-    let json = Cli::new(directory.path()).json("check-host . --cells 2 --shards 1");
+    let json = Cli::new(directory.path()).json("check-host . --cells 2 --shards 1 --io auto");
     assert_eq!(json["shards"][0], serde_json::json!({ "number": 0, "cells": [0, 1], "cpu": null }));
     let observations = json["observations"].as_array().expect("a list");
     for subject in
