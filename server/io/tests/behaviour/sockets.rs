@@ -305,7 +305,7 @@ fn second_concurrent_receive_panics(backend: Backend) {
 
 fn many_busy_sockets_delay_neither_completions_nor_the_barrier(backend: Backend) {
     const SOCKETS: usize = 100;
-    let config = RingConfig { submission_entries: 8, completion_entries: 512, ..RingConfig::default() };
+    let config = RingConfig { submission_entries: 8, completion_entries: 512 };
     let driver = backend.open(config).expect("a driver");
     let group = driver.add_buffer_group(128, 16).expect("a group");
     let mut pairs = Vec::new();
