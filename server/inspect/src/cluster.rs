@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::answers::Answers;
+use crate::status::MEMBER_TIMEOUT;
 use crate::text::pluralize;
 
 /// The shortest useful timeout.
@@ -37,6 +38,8 @@ pub struct Cluster {
     pub cells: u16,
     /// Called if discovery or a connection has had no response for 2 s. The attempt continues.
     pub on_silence: Option<fn(&Cluster)>,
+    /// A status query waits for the whole of `timeout`, because a node that stays silent will be reported as down.
+    pub is_patient: bool,
     /// The nodes that have answered so far. All copies share it.
     pub answers: Arc<Mutex<Answers>>,
 }
@@ -50,6 +53,11 @@ impl Cluster {
     /// Returns a copy with another timeout, for a part of an operation. The copy reports no silence.
     pub fn with_timeout(&self, timeout: Duration) -> Cluster {
         Cluster { timeout, on_silence: None, ..self.clone() }
+    }
+
+    /// Returns how long to wait for one member's status.
+    pub(crate) fn member_timeout(&self) -> Duration {
+        if self.is_patient { self.timeout } else { self.timeout.min(MEMBER_TIMEOUT) }
     }
 
     /// Locks the record of the nodes that have answered so far.

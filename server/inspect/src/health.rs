@@ -264,7 +264,8 @@ impl Health {
 pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error> {
     // Reserve 10% for process startup and exit.
     let end = Instant::now() + cluster.timeout * 9 / 10;
-    let mut cluster = Cluster { answers: Arc::default(), ..cluster.with_timeout(cluster.timeout / 2) };
+    let mut cluster =
+        Cluster { answers: Arc::default(), is_patient: true, ..cluster.with_timeout(cluster.timeout / 2) };
     let cells = match cluster.discover(only).await {
         Err(error @ Error::Unavailable { .. }) => {
             // A node of another cluster is no sign of life.
@@ -299,10 +300,8 @@ pub async fn check(cluster: &Cluster, only: Option<u16>) -> Result<Health, Error
             (cell, timeout_at(end, again).await.unwrap_or(replies))
         }
     };
-    let (replies, stranger) = tokio::join!(
-        query_cells(&cells, query),
-        cluster.describe_stranger(cluster.timeout.min(status::MEMBER_TIMEOUT))
-    );
+    let (replies, stranger) =
+        tokio::join!(query_cells(&cells, query), cluster.describe_stranger(cluster.timeout));
     let answers = cluster.answers().clone();
     let mut health = Health { is_drill: cluster.id.is_drill(), ..evaluate(&replies, answers) };
     if only.is_some() {

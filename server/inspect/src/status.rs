@@ -18,7 +18,7 @@ use self::restore::{MixedRestore, describe_initial_states};
 use crate::cluster::{Cluster, SHORT_TIMEOUT, TIMEOUT_MIN};
 use crate::text::pluralize;
 
-/// Upper bound on one member's status query, regardless of `--timeout`.
+/// Upper bound on one member's status query, unless the cluster [is patient](Cluster::is_patient).
 pub(crate) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lag in entries that still counts as healthy. Members reply at different times while a busy cell keeps
@@ -135,7 +135,7 @@ pub async fn wait_for_leader_or_follower(
         |status: &StatusInfo| status.members.iter().any(|it| it.node == status.leader && it.is_reachable);
     for (address, _) in members.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(is_linked)) {
         // An election may have finished while the query waited for the leader.
-        let timeout = cluster.timeout.min(MEMBER_TIMEOUT);
+        let timeout = cluster.member_timeout();
         if let Ok(status) = status_of(address, cluster.id, cell, timeout, &cluster.credentials).await
             && is_linked(&status)
         {
@@ -220,7 +220,7 @@ async fn query_until(
     let mut queried = BTreeSet::new();
     let mut in_flight = JoinSet::new();
     let id = cluster.id;
-    let timeout = cluster.timeout.min(MEMBER_TIMEOUT);
+    let timeout = cluster.member_timeout();
     let mut query = |address: &str, in_flight: &mut JoinSet<_>| {
         if !address.is_empty() && queried.insert(address.to_owned()) {
             let address = address.to_owned();

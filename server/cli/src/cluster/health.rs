@@ -11,7 +11,8 @@ use crate::output::{print, print_stderr};
 
 /// Check cluster health.
 ///
-/// Prints a one-line summary, then one line per finding. Always finishes within --timeout.
+/// Prints a one-line summary, then one line per finding. Always finishes within --timeout. A longer one
+/// gives the nodes of a busy host more time to answer.
 ///
 /// Exit codes: 0 healthy; 1 degraded (all cells still grant locks); 2 unavailable (a cell cannot grant locks,
 /// or no member responded); 3 unknown (invalid arguments, no such cell, a node refuses the caller, a reply

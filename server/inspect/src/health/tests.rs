@@ -277,6 +277,19 @@ fn full_disk_is_named_without_a_leader() {
 }
 
 #[test]
+fn full_disks_of_a_majority_are_why_there_is_no_leader() {
+    let mut members = healthy_except(1, |status| status.role = ReplicaRole::Follower);
+    for (full, advice) in
+        [(1, "check their peer connectivity"), (2, "store votes (node 1, node 2); free up space")]
+    {
+        let status = members.values_mut().flatten().find(|status| status.node.0 == full).unwrap();
+        (status.is_low_on_space, status.is_disk_stalled) = (true, true);
+        let text = report(members.clone(), 2);
+        assert!(text.lines().nth(1).unwrap().contains(advice), "{text}");
+    }
+}
+
+#[test]
 fn one_full_disk_is_degraded_and_a_majority_unavailable() {
     let mut members = healthy_except(2, |status| status.is_low_on_space = true);
     let text = report(members.clone(), 1);

@@ -24,7 +24,7 @@ fn is_quarantined(status: &StatusInfo) -> bool {
 /// Returns `None` unless a majority of the voters responded.
 pub(super) fn obstacle(members: &StatusReplies) -> Option<String> {
     let voters = Voters::of(members).filter(Voters::has_majority)?;
-    Some(voters.slow_disk_advice().unwrap_or_else(|| {
+    Some(voters.full_disk_advice().or_else(|| voters.slow_disk_advice()).unwrap_or_else(|| {
         "no leader, although a majority of members is online; if this lasts, check their peer connectivity \
          and logs"
             .to_owned()
@@ -53,6 +53,16 @@ impl Voters<'_> {
 
     pub(super) fn has_majority(&self) -> bool {
         self.replies.len() > self.total / 2
+    }
+
+    /// Returns `None` if the voters whose WAL does not wait for space are a majority.
+    fn full_disk_advice(&self) -> Option<String> {
+        let is_full = |it: &&&StatusInfo| it.is_low_on_space && it.is_disk_stalled && !it.is_directory_lost;
+        let full: Vec<_> =
+            self.replies.values().filter(is_full).map(|it| format!("node {}", it.node)).collect();
+        (self.replies.len() - full.len() <= self.total / 2).then(|| {
+            format!("no leader, because full disks cannot store votes ({}); free up space", full.join(", "))
+        })
     }
 
     /// Returns `None` if the voters with fast disks are a majority, or if no disk is slow.

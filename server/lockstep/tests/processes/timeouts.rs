@@ -2,6 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use lockstep_wire::frame::{self, Assembler};
 use lockstep_wire::limit::REPLY_FRAME_BYTES_MAX;
@@ -12,6 +14,11 @@ use crate::cluster::Cluster;
 
 /// Relays connections to `node`, without the replies to requests of the kind `dropped`.
 fn relay_without(node: SocketAddr, dropped: u16) -> SocketAddr {
+    relay(node, move |request| request != dropped)
+}
+
+/// Relays connections to `node`, with each reply whose kind of request `passes`.
+fn relay(node: SocketAddr, passes: impl Fn(u16) -> bool + Copy + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let relay_replies = move |mut server: TcpStream, mut client: TcpStream| {
@@ -19,7 +26,7 @@ fn relay_without(node: SocketAddr, dropped: u16) -> SocketAddr {
         while let Ok(count @ 1..) = server.read(&mut buffer) {
             let (mut input, mut output) = (&buffer[..count], Vec::new());
             while let Some(reply) = assembler.next(&mut input, REPLY_FRAME_BYTES_MAX).unwrap() {
-                if reply.header.kind != dropped | kind::REPLY {
+                if passes(reply.header.kind & !kind::REPLY) {
                     frame::encode(&mut output, reply.header, |out| out.extend(reply.body));
                 }
             }
@@ -58,4 +65,16 @@ fn node_that_answers_only_after_the_discovery_is_not_down() {
     let cli = Cli::of(&cluster).at(&[relay_without(cluster.nodes[0].client, kind::MEMBERS)]);
     // On a busy host, the brief query after the discovery can time out too.
     assert!(!cli.eventually("health --timeout 2s", 3, "unknown: timed out\n").contains("start"));
+}
+
+#[test]
+fn longer_timeout_gives_a_slow_node_more_time() {
+    static FIRST_REPLY: OnceLock<Instant> = OnceLock::new();
+    let cluster = Cluster::start(1);
+    let slow = relay(cluster.nodes[0].client, |request| {
+        request != kind::STATUS || FIRST_REPLY.get_or_init(Instant::now).elapsed() > Duration::from_secs(3)
+    });
+    // A busy host can add the finding of a slow disk.
+    let output = Cli::of(&cluster).at(&[slow]).run("health --timeout 90s");
+    assert!(output.stdout.contains("1 cell available"), "{output:?}");
 }

@@ -35,7 +35,7 @@ fn cell_whose_members_answered_for_another_is_not_down() {
 }
 
 #[test]
-fn follower_that_answered_for_another_cell_is_not_told_to_start() {
+fn follower_that_answered_for_another_cell_gets_no_advice_to_start() {
     for is_reachable in [true, false] {
         let mut members = healthy_except(1, |leader| leader.members[2].is_reachable = is_reachable);
         members.insert("n3:1".to_owned(), no_response());
@@ -54,7 +54,7 @@ fn node_that_answered_at_another_address_is_not_down() {
 }
 
 #[test]
-fn running_voters_are_not_told_to_start_for_a_quorum() {
+fn running_voters_get_no_advice_to_start_for_a_quorum() {
     let members =
         healthy_except(1, |leader| leader.members[1..].iter_mut().for_each(|it| it.is_reachable = false));
     let text = report(members, 2);
