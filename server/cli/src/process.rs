@@ -10,3 +10,4 @@ pub(crate) mod reexec;
 pub(crate) mod signals;
 pub(crate) mod su;
 pub(crate) mod supervisor;
+pub(crate) mod unstoppable;

@@ -63,6 +63,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The command is also stopped before --max-hold. After `lockstep revoke` without --force, it receives
 /// SIGTERM, and the lock stays held until it exits.
 ///
+/// If the command has exited, and only processes that cannot be signalled remain (sudo), they keep the lock.
+/// After INT, QUIT, TERM or a revoke, this process waits 60s for them, exits with 76, and lets the lock expire.
+///
 /// With several names, the command runs only once all locks are held. They are acquired in name order to
 /// avoid deadlock. LOCKSTEP_FENCE_1, LOCKSTEP_FENCE_2 and so on follow argument order, and the unnumbered
 /// variables describe the first lock.

@@ -44,6 +44,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for the client to report why a lock was lost.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the terminal is reclaimed while processes remain. A busy host or Ctrl-C can defeat an attempt.
+const RECLAIMS_MAX: u32 = 20;
 
 /// The holds under which a command runs.
 pub(crate) trait Holds {
@@ -223,7 +225,8 @@ async fn monitor(
     let earlier_daemons = daemon_sessions();
     let mut daemons = BTreeSet::new();
     let mut wants_terminal = false;
-    let mut terminal = None;
+    let mut terminal: Option<Terminal> = None;
+    let mut reclaims_left = 0;
     let mut is_overdue = false;
     let mut has_yielded = false;
     let mut suspended = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
@@ -251,6 +254,10 @@ async fn monitor(
                  sending SIGTERM to the command",
             );
         }
+        if let Some(terminal) = terminal.as_ref().filter(|_| reclaims_left > 0) {
+            reclaims_left -= 1;
+            terminal.reclaim().await;
+        }
         tokio::select! {
             report = reports.next_line() => match report.ok().flatten().as_deref().and_then(Report::parse) {
                 Some(Report::Message(message)) => print_stderr(&message),
@@ -258,6 +265,10 @@ async fn monitor(
                 Some(Report::Daemons(sessions)) => daemons = sessions,
                 Some(Report::Overdue) => is_overdue = true,
                 Some(Report::WantsTerminal) => wants_terminal = true,
+                Some(Report::YieldsTerminal) => {
+                    wants_terminal = false;
+                    reclaims_left = RECLAIMS_MAX;
+                }
                 Some(Report::Failed(errno)) => return Err(io::Error::from_raw_os_error(errno).into()),
                 Some(Report::TooLate) => return Err(RunError::TooLate),
                 Some(Report::MayBeRunning) => {

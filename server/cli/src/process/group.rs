@@ -11,12 +11,13 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, kill_pro
 use super::daemons::{Daemons, spared_notice};
 use super::process_tree::{
     EXIT_POLL_INTERVAL, KILL_NOTICE_DELAY, KILL_TIMEOUT, Process, ProcessStat, ProcessTree, Spared,
-    kill_poll_interval, own_pid, proc_hides_processes, process, processes, reap_children, send_signal,
-    session_of, survivor_notice,
+    kill_poll_interval, own_pid, proc_hides_processes, process, processes, reap_children, refuses_signals,
+    send_signal, session_of, survivor_notice,
 };
 use super::signals::asks_to_exit;
 use super::su::SuSessions;
 use super::supervisor::{Report, Request, SIGNAL_CODE_BASE, SupervisorOptions, signal_exit_code};
+use super::unstoppable::Unstoppable;
 use crate::exit;
 
 /// Interval between deadline checks. Polling is needed because timers pause during system suspend.
@@ -47,6 +48,7 @@ pub(crate) struct Group {
     su_sessions: SuSessions,
     /// Set once the leader has exited, which it can do in any phase.
     remainder: Option<Remainder>,
+    unstoppable: Unstoppable,
     /// Pending reports for the holder.
     pub(crate) reports: Vec<Report>,
 }
@@ -69,7 +71,7 @@ enum Phase {
     },
     /// All processes were sent SIGKILL.
     Killed { at: Instant, is_survivor_reported: bool },
-    /// The supervisor has given up waiting for SIGKILL to take effect.
+    /// The supervisor has given up waiting for processes that it cannot end.
     Abandoned,
 }
 
@@ -107,6 +109,7 @@ impl Group {
             phase: Phase::Running { daemons: Daemons::default(), updated_at: Instant::now() },
             su_sessions: SuSessions::default(),
             remainder: None,
+            unstoppable: Unstoppable::default(),
             reports: Vec::new(),
         })
     }
@@ -143,7 +146,7 @@ impl Group {
                 }
             }
             Some(Request::Yield) => {
-                self.begin_stop();
+                self.on_stop_request();
                 if let Phase::Stopping { has_yielded } = &mut self.phase {
                     *has_yielded = true;
                 }
@@ -210,7 +213,7 @@ impl Group {
         // If the command dies of this signal, it orphans processes that are not daemons.
         self.settle_daemons();
         if asks_to_exit(signal) {
-            self.begin_stop();
+            self.on_stop_request();
         }
         match signal {
             Signal::TERM if self.remainder.is_some() => return self.terminate(Recipients::All),
@@ -231,6 +234,16 @@ impl Group {
             Phase::Running { .. } | Phase::Stopping { .. } => false,
             Phase::Terminated { is_expiring, .. } => is_expiring,
             Phase::Killed { .. } | Phase::Abandoned => true,
+        }
+    }
+
+    /// Begins a stop that a signal or an operator has asked for.
+    fn on_stop_request(&mut self) {
+        self.begin_stop();
+        self.unstoppable.on_stop_request();
+        // The processes of other sessions may count now, so the last scan is outdated.
+        if let Some(remainder) = &mut self.remainder {
+            remainder.waited_for = None;
         }
     }
 
@@ -293,7 +306,8 @@ impl Group {
             return;
         }
         self.tree.spared = Spared::OtherSessionsExcept(sessions);
-        let work = self.work_behind_su();
+        let mut work = self.work_behind_su();
+        work.retain(|work| !refuses_signals(work.pid));
         if !work.is_empty() {
             let names = Process::describe_all(&work);
             self.notify(format!("the command has failed; stopping the work behind su or runuser: {names}"));
@@ -329,7 +343,8 @@ impl Group {
             return;
         }
         // The user has not asked for this stop, and may expect these processes to finish.
-        let remaining = self.tree.remaining();
+        let mut remaining = self.tree.remaining();
+        remaining.retain(|member| !refuses_signals(member.pid));
         if !remaining.is_empty() {
             let names = Process::describe_all(&remaining);
             self.notify(format!(
@@ -348,7 +363,8 @@ impl Group {
                 self.terminate(recipients);
             }
             Phase::Terminated { at, is_detached_kill_reported, .. } if at.elapsed() >= self.options.ttl => {
-                let killed = self.tree.kill_detached();
+                let mut killed = self.tree.kill_detached();
+                killed.retain(|orphan| !refuses_signals(orphan.pid));
                 if !killed.is_empty() && !std::mem::replace(is_detached_kill_reported, true) {
                     self.notify(format!(
                         "sending SIGKILL to orphans in other sessions, and holding the lock until they exit: {}",
@@ -386,7 +402,10 @@ impl Group {
             if is_recipient {
                 send_signal(other.pid, Signal::TERM);
                 send_signal(other.pid, Signal::CONT);
-                if stat.parent == own_pid() && Some(stat.session) != own_session {
+                if stat.parent == own_pid()
+                    && Some(stat.session) != own_session
+                    && !refuses_signals(other.pid)
+                {
                     orphans.push(other);
                 }
             }
@@ -488,12 +507,18 @@ impl Group {
             }
         } else if let Some(remainder) = &mut self.remainder
             && remainder.since.elapsed() > LINGER_NOTICE_DELAY
-            && !std::mem::replace(&mut remainder.is_reported, true)
         {
-            self.notify(format!(
-                "the command exited but left processes running; holding the lock for {}",
-                Process::describe_all(&self.tree.remaining_within(self.scan_timeout()))
-            ));
+            if !std::mem::replace(&mut remainder.is_reported, true) {
+                self.notify(format!(
+                    "the command exited but left processes running; holding the lock for {}",
+                    Process::describe_all(&self.tree.remaining_within(self.scan_timeout()))
+                ));
+            }
+            if self.unstoppable.poll(&mut self.reports) {
+                // They may have started processes that can be killed.
+                self.tree.kill();
+                self.phase = Phase::Abandoned;
+            }
         }
         matches!(self.phase, Phase::Abandoned)
     }
@@ -510,12 +535,12 @@ impl Group {
                 Some(stat.session) != session_of(own_pid()) && self.tree.spared.contains(stat.session);
             !stat.is_dead && (is_stopping || !is_spared)
         };
-        if remainder.waited_for.and_then(process).is_some_and(is_member) {
+        let watched = remainder.waited_for.filter(|watched| !self.unstoppable.is_outdated(*watched));
+        if watched.and_then(process).is_some_and(is_member) {
             return true;
         }
-        let remaining = self.tree.remaining_within(timeout);
-        remainder.waited_for = remaining.first().map(|member| member.pid);
-        !remaining.is_empty()
+        remainder.waited_for = self.unstoppable.on_scan(self.tree.remaining_within(timeout), self.tree.group);
+        remainder.waited_for.is_some()
     }
 
     /// Returns whether the group has members hidden from `/proc`.

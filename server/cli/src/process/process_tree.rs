@@ -9,7 +9,7 @@ use procfs::{ProcError, process as proc};
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
-    test_kill_process_group, waitid,
+    test_kill_process, test_kill_process_group, waitid,
 };
 
 use crate::output::escape;
@@ -237,6 +237,11 @@ pub(crate) fn survivor_notice(survivors: &[Process]) -> String {
 /// Ignores errors: either the process has exited or the next scan finds it again.
 pub(crate) fn send_signal(pid: i32, signal: Signal) {
     let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
+}
+
+/// Returns whether this process lacks the permission to signal another, even if `/proc` hides that.
+pub(crate) fn refuses_signals(pid: i32) -> bool {
+    Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid) == Err(Errno::PERM))
 }
 
 /// Makes this process adopt its orphaned descendants. Returns whether that succeeded.

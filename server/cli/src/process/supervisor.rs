@@ -7,8 +7,8 @@
 //!
 //! Invariant: no process of the command runs past the deadline, and the exit is reported only after all of
 //! them have exited. The exceptions are daemons (`daemons.rs`) and processes that the supervisor may not
-//! signal. Only fencing protects against those. The supervisor writes no output while the command runs,
-//! because a write could block or stop it.
+//! signal (`unstoppable.rs`). Only fencing protects against those. The supervisor writes no output while the
+//! command runs, because a write could block or stop it.
 
 use std::collections::BTreeSet;
 use std::os::linux::net::SocketAddrExt;
@@ -115,6 +115,8 @@ pub(crate) enum Report {
     MayBeRunning,
     /// The command is blocked until it gets the terminal.
     WantsTerminal,
+    /// Only processes that refuse signals remain, so Ctrl-C must reach the holder.
+    YieldsTerminal,
     /// All of the command's processes have exited.
     Ended {
         /// The exit code, or `128 + signal` if the command was killed.
@@ -140,6 +142,7 @@ impl fmt::Display for Report {
             Report::Overdue => writeln!(f, "overdue 0"),
             Report::MayBeRunning => writeln!(f, "may-be-running 0"),
             Report::WantsTerminal => writeln!(f, "wants-terminal 0"),
+            Report::YieldsTerminal => writeln!(f, "yields-terminal 0"),
             Report::Ended { code, is_stopped: true, .. } => writeln!(f, "stopped {code}"),
             Report::Ended { code, is_interrupted: true, .. } => writeln!(f, "interrupted {code}"),
             Report::Ended { code, .. } => writeln!(f, "ended {code}"),
@@ -165,6 +168,7 @@ impl Report {
             "overdue" => Some(Report::Overdue),
             "may-be-running" => Some(Report::MayBeRunning),
             "wants-terminal" => Some(Report::WantsTerminal),
+            "yields-terminal" => Some(Report::YieldsTerminal),
             "ended" => ended(false, false),
             "interrupted" => ended(true, false),
             "stopped" => ended(false, true),
@@ -320,6 +324,7 @@ mod tests {
                 Report::Overdue,
                 Report::MayBeRunning,
                 Report::WantsTerminal,
+                Report::YieldsTerminal,
                 ended,
             ] {
                 assert_eq!(Report::parse(report.to_string().trim_end_matches('\n')), Some(report));

@@ -57,6 +57,7 @@ mod stopping;
 mod support;
 mod timeouts;
 mod tls;
+mod unstoppable;
 mod viewers;
 mod wal;
 mod watching;
