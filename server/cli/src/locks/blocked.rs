@@ -1,6 +1,9 @@
 //! `lockstep blocked`: who waits for whom.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use clap::Args;
+use futures_util::{StreamExt, stream};
 use lockstep_client::admin::Diagnosis;
 use lockstep_client::{CellId, Client, Error, RequestId, SessionName};
 use lockstep_inspect::cluster::query_cells;
@@ -15,7 +18,12 @@ use crate::connection::ClusterArgs;
 use crate::exit::exit_code;
 use crate::output::{escape, format_client, print, print_stderr};
 
+/// Maximum number of locks that are read at once.
+const CONCURRENT_READS_MAX: usize = 32;
+
 /// Show who waits for whom, longest wait first.
+///
+/// A lock is marked if a holder has been asked to release it, and has not done so yet.
 ///
 /// If a cell is unavailable, this shows the waits of the others and then fails.
 #[derive(Args, Debug)]
@@ -51,11 +59,22 @@ pub(crate) async fn run(args: BlockedArgs) -> Result<u8, Error> {
     waits.sort_by_key(|(_, row)| row.since_ms);
     let is_truncated = waits.len() > args.limit;
     waits.truncate(args.limit);
+    let held = waits.iter().filter(|(_, row)| row.lock.holders > 0).map(|(cell, row)| (*cell, row.lock.name));
+    let (requests, failure) = read_release_requests(&client, held.collect()).await;
+    errors.extend(failure.as_ref().map(|(cell, error)| (*cell, error)));
+    let is_requested = |row: &BlockedRow<'_>| match row.lock.holders {
+        0 => Some(false),
+        _ => requests.get(row.lock.name).copied(),
+    };
     if args.json {
-        waits.iter().for_each(|(cell, row)| print(&blocked_json(*cell, row).to_string()));
+        for (cell, row) in &waits {
+            let mut json = blocked_json(*cell, row);
+            json["release_requested"] = is_requested(row).into();
+            print(&json.to_string());
+        }
     } else if !waits.is_empty() {
         let heading = ["WAITED", "WAITER", "LOCK", "QUEUE", "HOLDER", "TOKEN", "HELD"].map(str::to_owned);
-        let rows = waits.iter().map(|(cell, row)| columns(*cell, row));
+        let rows = waits.iter().map(|(cell, row)| columns(*cell, row, is_requested(row) == Some(true)));
         print(&table::align([heading].into_iter().chain(rows), &[]).join("\n"));
     } else if errors.is_empty() && !is_truncated {
         print("no clients are waiting");
@@ -82,11 +101,29 @@ async fn read(client: Client, cell: CellId, path: String, limit: usize) -> Resul
     Ok(found)
 }
 
+/// Returns for each lock whether a holder has been asked to release it, which the list of waits does not say.
+/// Stops at the first failure, so that an outage costs only one timeout.
+async fn read_release_requests<'a>(
+    client: &Client,
+    locks: BTreeSet<(CellId, &'a str)>,
+) -> (BTreeMap<&'a str, bool>, Option<(CellId, Error)>) {
+    let reads = locks.into_iter().map(|(cell, name)| async move { (cell, name, client.get(name).await) });
+    let mut replies = stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX);
+    let mut requests = BTreeMap::new();
+    while let Some((cell, name, reply)) = replies.next().await {
+        match reply {
+            Ok(lock) => requests.insert(name, lock.holders.iter().any(|holder| holder.is_release_requested)),
+            Err(error) => return (requests, Some((cell, error))),
+        };
+    }
+    (requests, None)
+}
+
 fn rows(page: &Diagnosis) -> Vec<BlockedRow<'_>> {
     if let Findings::Blocked(rows) = page.findings() { rows.iter().collect() } else { Vec::new() }
 }
 
-fn columns(cell: CellId, row: &BlockedRow<'_>) -> [String; 7] {
+fn columns(cell: CellId, row: &BlockedRow<'_>, is_release_requested: bool) -> [String; 7] {
     let age = |ms| ago(ms).unwrap_or_else(|| "-".to_owned());
     let client = |name, principal, id, is_lease| {
         format!(
@@ -104,6 +141,7 @@ fn columns(cell: CellId, row: &BlockedRow<'_>) -> [String; 7] {
         1 => oldest,
         count => format!("{oldest} and {} more", count - 1),
     };
+    let holder = if is_release_requested { holder + ", release requested" } else { holder };
     let waiter = client(row.client_id, row.principal, row.session, row.acquire_id == RequestId::LEASE);
     let token = if lock.holders == 0 { "-".to_owned() } else { lock.token.to_string() };
     [

@@ -133,6 +133,18 @@ test("a namespace's page says that its late sessions are of all namespaces", OPT
   await screenshots(page, 'late-elsewhere');
 });
 
+test("a lock's page shows that its holder has been asked to release it", OPTIONS, async (t) => {
+  const { cluster, url, leases } = await start(t);
+  await leases.acquire('/ls/shop/leader', 'hung');
+  const page = await open(t, url);
+  await search(page, '/ls/shop/leader');
+  await shows(page, '#holders', 'hung');
+  assert.doesNotMatch(await page.innerText('#holders'), /requested/);
+  const [{ token }] = JSON.parse(await cluster.run('get /ls/shop/leader --json')).holders;
+  await cluster.run(`revoke /ls/shop/leader ${token}`);
+  await shows(page, '#holders', 'release requested');
+});
+
 test('a name keeps its spaces', OPTIONS, async (t) => {
   const { url, leases } = await start(t);
   await leases.acquire('/ls/inv/daily  report ', 'reporter');

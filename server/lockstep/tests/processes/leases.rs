@@ -286,6 +286,11 @@ fn blocked_and_history_name_the_holders() {
     cli.expect("blocked /ls/ci/dep", 0, "no clients are waiting");
     cli.fails("blocked ci", 2, "must start with /ls/");
 
+    assert!(json["release_requested"] == false && !table.contains("requested"), "{json} {table}");
+    cli.ok(&format!("revoke {NAME} {}", json["holder"]["token"].as_str().unwrap()));
+    cli.prints("blocked", "), release requested  ");
+    assert_eq!(cli.json("blocked")["release_requested"], true);
+
     cli.ok(&cli.lease_line("release", "a"));
     expect_exit(waiter, 0, "");
     let table = cli.expect("history /ls/ci/deploy", 0, "the history reaches back to 2").stdout;
