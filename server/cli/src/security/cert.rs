@@ -78,7 +78,7 @@ struct IssueArgs {
     /// Lifetime of the certificate, limited by that of the CA.
     #[arg(long, value_name = "DURATION", default_value = "1y", value_parser = humantime::parse_duration)]
     valid_for: Duration,
-    /// Replace existing files. The previous certificate stays valid.
+    /// Replace existing files. The previous certificate stays valid, so its deny-list entry is printed first.
     #[arg(long)]
     force: bool,
 }
@@ -104,18 +104,36 @@ fn execute(command: CertCommand) -> Outcome {
         CertCommand::Client(issue) => issue.run(CertificateRole::Client, &[]),
         CertCommand::Show { file, fingerprint: false } => show(&file),
         CertCommand::Show { file, fingerprint: true } => {
-            let certificate = Certificate::read_all(&file)?.into_iter().find(|it| !it.is_ca).ok_or_else(|| {
-                format!(
-                    "{} has only CA certificates, which a deny-list cannot deny; name the certificate of a \
-                     client, proxy or node, or see \"Rotate the CA\" in docs/ops/tls.md",
-                    file.display()
-                )
-            })?;
+            let entry = deny_list_entry(&file)?;
             // The last line of a deny-list may be a comment, which would swallow an appended entry.
             let line_break = if stdout_ends_mid_line() { "\n" } else { "" };
-            Ok(format!("{line_break}{} # {}", certificate.fingerprint, escape(&certificate.subject)))
+            Ok(format!("{line_break}{entry}"))
         }
     }
+}
+
+/// Returns the line that denies the first certificate in `file` that is not a CA's.
+fn deny_list_entry(file: &Path) -> Outcome {
+    let certificate = Certificate::read_all(file)?.into_iter().find(|it| !it.is_ca).ok_or_else(|| {
+        format!(
+            "{} has only CA certificates, which a deny-list cannot deny; name the certificate of a \
+             client, proxy or node, or see \"Rotate the CA\" in docs/ops/tls.md",
+            file.display()
+        )
+    })?;
+    Ok(format!("{} # {}", certificate.fingerprint, escape(&certificate.subject)))
+}
+
+/// Prints the deny-list entry of a certificate that is about to be replaced. It goes to stderr, so that stdout has
+/// only the new fingerprint.
+fn report_replaced(file: &Path) {
+    print_stderr(&match deny_list_entry(file) {
+        Ok(entry) => format!(
+            "the previous {} stays valid. If its key was stolen, add this line to the deny-list:\n{entry}",
+            file.display()
+        ),
+        Err(error) => format!("cannot print the fingerprint of the previous certificate: {error}"),
+    });
 }
 
 /// Whether stdout is a file whose last line is not known to be terminated.
@@ -136,8 +154,12 @@ impl IssueArgs {
             );
         }
         let out = self.out.as_ref().unwrap_or(&self.dir);
-        if let Some(path) = Paths::new(out, &self.name).existing().filter(|_| !self.force) {
+        let previous = Paths::new(out, &self.name);
+        if let Some(path) = previous.existing().filter(|_| !self.force) {
             return Err(format!("{} already exists; to replace it, pass --force", path.display()).into());
+        }
+        if previous.cert.exists() {
+            report_replaced(&previous.cert);
         }
         let subject = Subject { role, name: &self.name, hosts, valid_for: self.valid_for };
         created(&issue::issue(&self.dir, &subject, out)?)

@@ -56,6 +56,25 @@ fn commands_and_joining_work_over_tls() {
 }
 
 #[test]
+fn replacing_a_certificate_prints_the_entry_that_denies_it() {
+    let directory = crate::directory();
+    let cli = Cli::new(directory.path());
+    cli.ok("cert ca local");
+    for issue in
+        ["cert client old --force", "cert node old --force --host a", "cert proxy old --force --host a"]
+    {
+        assert_eq!(cli.expect(&format!("{issue} --out new"), 0, "wrote").stderr, "");
+        let entry = cli.ok("cert show --fingerprint new/old.crt");
+        let output = cli.fails(&format!("{issue} --out new"), 0, &format!("deny-list:\n{entry}"));
+        assert!(!output.stdout.contains(entry.split(' ').next().unwrap()), "{output:?}");
+        cli.write("new/old.crt", "damaged");
+        cli.fails(&format!("{issue} --out new"), 0, "cannot print the fingerprint");
+        cli.ok("cert show new/old.crt");
+        std::fs::remove_dir_all(cli.path("new")).unwrap();
+    }
+}
+
+#[test]
 fn client_hello_is_answered_only_if_its_connection_is_still_open() {
     let mut cluster = tls::format(1, SINGLE_CELL, "");
     cluster.start_all();
