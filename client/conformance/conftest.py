@@ -8,6 +8,7 @@ import pytest
 from cluster import LEADER, Cluster
 from driver import LANGUAGES, Workers
 from pool import Pool
+from postgres import started_postgres
 
 
 @pytest.fixture(scope="session")
@@ -51,6 +52,12 @@ def name():
 @pytest.fixture
 def pool(cluster, name):
     return Pool(cluster, name)
+
+
+@pytest.fixture
+def database(tmp_path):
+    with started_postgres(tmp_path / "postgres") as database:
+        yield database
 
 
 @pytest.hookimpl(wrapper=True)
