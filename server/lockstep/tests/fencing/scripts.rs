@@ -118,7 +118,7 @@ fn lease_script_works_only_under_its_lease() {
 fn cron_job_runs_once_per_period() {
     let directory = directory();
     let host = Host::start(directory.path());
-    let script = code_block("docs/guide/recipes.md", "./report.sh");
+    let script = code_block("docs/guide/recipes.md", "--min-hold");
     host.save(&format!("date() {{ echo $NOW; }}\n{script}"));
     host.expect("NOW=3 sh script.sh", true, &["report"]);
     host.expect("NOW=3 sh script.sh", false, &[]);
