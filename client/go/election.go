@@ -8,17 +8,22 @@ import (
 	"iter"
 	"slices"
 	"time"
+
+	"lockstep/internal/adapter"
 )
 
 // campaignDelay keeps a leader whose terms end at once from spinning.
 const campaignDelay = 100 * time.Millisecond
+
+// overdueDelay is how long a leader's work may take to stop without a warning.
+const overdueDelay = 10 * time.Second
 
 // Lead campaigns for a lock with a value, such as this process's address, and calls work for each term as leader.
 //
 // The work's context ends when the lock is lost ([ErrLost]), when the leader is asked to release it
 // ([ErrReleaseRequested]), or with ctx. In the first two cases Lead logs any error of the work, and campaigns again. The
 // lock is released as soon as the work returns, and never before, so the fence stays valid for a checkpoint unless it is
-// lost or the client is closed.
+// lost or the client is closed. Lead logs a warning if the work is still running 10 s after its context has ended.
 //
 // Ending ctx is a graceful shutdown: Lead waits up to 2 s for the cluster to confirm its release, or the end of its
 // campaign. It then returns nil, unless the work fails with an error other than the context's.
@@ -37,10 +42,15 @@ func (c *Client) Lead(ctx context.Context, name, value string, work func(context
 		}
 		var workErr error
 		err = run(ctx, elected, func(ctx context.Context, lock *Lock) error {
-			ctx, cancel := context.WithCancelCause(ctx)
+			term, cancel := context.WithCancelCause(ctx)
 			defer cancel(nil)
 			defer context.AfterFunc(lock.releaseRequested, func() { cancel(ErrReleaseRequested) })()
-			workErr = work(ctx, lock)
+			mustStop := term
+			if adapter.DeclinesRequests(ctx) {
+				mustStop = ctx
+			}
+			defer c.warnIfOverdue(mustStop, name)()
+			workErr = work(term, lock)
 			return workErr
 		}, elected)
 
@@ -63,6 +73,21 @@ func (c *Client) Lead(ctx context.Context, name, value string, work func(context
 			c.logger.WarnContext(ctx, "lockstep: term ended, campaigning again", "name", name, "error", err)
 			sleep(ctx, campaignDelay)
 		}
+	}
+}
+
+// warnIfOverdue logs a warning overdueDelay after ctx ends, unless onReturn is called first.
+func (c *Client) warnIfOverdue(ctx context.Context, name string) (onReturn func()) {
+	working, cancel := context.WithCancel(context.Background())
+	stop := context.AfterFunc(ctx, func() {
+		if sleep(working, overdueDelay) {
+			c.logger.WarnContext(ctx, "lockstep: the leader's work is still running 10 s after it was asked to stop; "+
+				"if it hangs, kill and restart this process", "name", name)
+		}
+	})
+	return func() {
+		stop()
+		cancel()
 	}
 }
 

@@ -238,6 +238,27 @@ func TestLeaderKeepsItsLockUntilItsWorkReturns(t *testing.T) {
 	server.WaitFor(t, name, 0, 0)
 }
 
+func TestElectorLogsAReleaseRequestOnlyOnce(t *testing.T) {
+	t.Parallel()
+	name := "/ls/test/" + t.Name()
+	lines := make(logLines, 100)
+	config := server.Config()
+	config.TTL = 9 * time.Second
+	config.Logger = lines.logger()
+	client := must(lockstep.New(config))
+	defer client.Close()
+	elector := must(gocronlock.NewElector(client, gocronlock.ElectorConfig{Name: name, Logger: config.Logger}))
+	defer elector.Close()
+	awaitLeadership(t, elector)
+	server.RequestRevoke(t, name)
+	lines.expect(t, "asked to resign")
+	select {
+	case line := <-lines:
+		t.Fatalf("got a second warning: %s", line)
+	case <-time.After(12 * time.Second):
+	}
+}
+
 func expectLockOutlastsClose(t *testing.T, client *lockstep.Client, adder jobAdder, scheduler gocron.Scheduler, name string) {
 	steps := make(chan error, 2)
 	unblocked, unblock := context.WithCancel(background)

@@ -16,6 +16,7 @@ import (
 	"github.com/go-co-op/gocron/v2"
 
 	"lockstep"
+	"lockstep/internal/adapter"
 	"lockstep/internal/logqueue"
 )
 
@@ -154,7 +155,7 @@ func (e *Elector) currentTerm() (*lockstep.Lock, error) {
 func (e *Elector) campaign(client *lockstep.Client) {
 	defer close(e.stopped)
 	for {
-		err := client.Lead(e.open, e.config.Name, "", func(_ context.Context, lock *lockstep.Lock) error {
+		err := client.Lead(adapter.DeclineRequests(e.open), e.config.Name, "", func(_ context.Context, lock *lockstep.Lock) error {
 			return e.lead(lock)
 		})
 		if e.open.Err() != nil || errors.Is(err, lockstep.ErrClosed) {
