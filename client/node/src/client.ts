@@ -36,7 +36,7 @@ import {
 import { Scope } from "./scope.js";
 import { Session } from "./session.js";
 import { type ClientOptions, resolveSettings } from "./settings.js";
-import { CLEANUP_WAIT_MS, keepProcessAlive, sleep, waitAtMost } from "./time.js";
+import { Alarm, CLEANUP_WAIT_MS, keepProcessAlive, sleep, waitAtMost } from "./time.js";
 import { Transport } from "./transport.js";
 import { type Batch, followLeader, watch } from "./watch.js";
 
@@ -44,6 +44,8 @@ import { type Batch, followLeader, watch } from "./watch.js";
 const HOLDERS_TIMEOUT_MS_MIN = 100;
 const HOLDERS_TIMEOUT_MS_MAX = 1_000;
 const RESTART_DELAY_MS_MAX = 100;
+/** How long a leader's work may take to stop without a warning. */
+const OVERDUE_MS = 10_000;
 
 /** The option with which `FakeClient` replaces the network. The package does not export it. */
 export const TRANSPORT = Symbol("transport");
@@ -180,6 +182,7 @@ export class Client implements AsyncDisposable {
    * campaigns again once `work` has ended. After `options.signal` aborts, it resigns once `work` has ended, or waits
    * up to 2 s to leave the queue, and the promise resolves.
    * Unless the lock is lost, it stays held until `work` ends, so that `work` can finish its writes.
+   * The client logs a warning if `work` is still running 10 s after `lock.signal` has aborted.
    *
    * If `work` returns or throws by itself, the client resigns, and the promise resolves or rejects. An error is
    * also logged.
@@ -375,7 +378,7 @@ export class Client implements AsyncDisposable {
     try {
       if (resign.aborted || this.#closed.aborted) return true;
       hold.enterBlock();
-      await work(hold);
+      await this.#runTerm(hold, work);
       return hold.stop.aborted || hold.hasDoubtStopped();
     } catch (error) {
       if (hold.stop.hasCaused(error)) return true;
@@ -392,6 +395,18 @@ export class Client implements AsyncDisposable {
     } finally {
       resign.close();
       await hold.release();
+    }
+  }
+
+  async #runTerm(hold: Hold, work: (lock: Lock) => unknown): Promise<void> {
+    const overdue = new Alarm(OVERDUE_MS, () => this.#transport.log.onLeaderOverdue(hold.name));
+    const { stop } = hold;
+    stop.subscribe(overdue.set);
+    try {
+      await work(hold);
+    } finally {
+      stop.unsubscribe(overdue.set);
+      overdue.clear();
     }
   }
 

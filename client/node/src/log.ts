@@ -72,6 +72,12 @@ export class Log {
     this.warn(`election ended, because the work of the leader of ${name} failed: ${cause}`);
   }
 
+  onLeaderOverdue(name: string): void {
+    this.warn(
+      `${name}: the leader's work is still running 10 s after it was asked to stop; if it hangs, kill and restart this process`,
+    );
+  }
+
   /** Partitions that were told to stop together share one line. */
   onStuck(name: string, index: number): void {
     const indexes = this.#stuck.get(name) ?? [];
