@@ -13,7 +13,8 @@ import java.util.function.BooleanSupplier;
  * <p>The work is interrupted when the lock is lost, when an operator asks for it, and when the election is closed. The
  * fence stays valid until the work returns, unless the lock is lost. In the first two cases, the client then campaigns
  * again, as it does if the work stops because it got no {@linkplain Hold#fence() fence} after a suspend. If the work
- * returns or throws for a reason of its own, the election ends.
+ * returns or throws for a reason of its own, the election ends. Work that is still running 10 s after its interrupt
+ * is logged once.
  */
 public final class Election implements AutoCloseable {
     private static final long REJOIN_DELAY_MS = 100;
@@ -30,9 +31,10 @@ public final class Election implements AutoCloseable {
         void run(Hold hold) throws Exception;
     }
 
-    private record Term(Hold hold, AtomicBoolean isStopped) {
+    private record Term(Hold hold, AtomicBoolean isStopped, OverdueWarning overdue) {
         /** Returns true only once, because a second interrupt would disturb the work's checkpoint. */
         boolean markStopped() {
+            overdue.start();
             return !isStopped.getAndSet(true);
         }
 
@@ -91,7 +93,7 @@ public final class Election implements AutoCloseable {
         stop();
         awaitStop(Deadline.after(Stopping.TIMEOUT));
         if (Thread.currentThread() != thread && !ended.isDone()) {
-            Log.add(Level.WARNING, "the leader of " + request.name() + " has not stopped its work");
+            // The process may exit next, and the warning about the work may still be queued.
             Log.flush();
         }
     }
@@ -119,6 +121,7 @@ public final class Election implements AutoCloseable {
     private void abandonExiting() {
         Term current = term;
         if (current != null && Stopping.isExiting(thread)) {
+            current.overdue().cancel();
             try {
                 current.hold().close();
             } catch (LockLostException lost) {
@@ -172,10 +175,16 @@ public final class Election implements AutoCloseable {
             hold.state.isBlock = true;
             hold.state.isTerm = true;
             hold.interruptOnLoss();
-            term = new Term(hold, new AtomicBoolean());
-            releaseRequested.thenRun(term::onReleaseRequest);
-            if (!isClosed.get()) {
-                work.run(hold);
+            var overdue = new OverdueWarning(request.name());
+            term = new Term(hold, new AtomicBoolean(), overdue);
+            try {
+                releaseRequested.thenRun(term::onReleaseRequest);
+                hold.lost().thenRun(overdue::start);
+                if (!isClosed.get()) {
+                    work.run(hold);
+                }
+            } finally {
+                overdue.cancel();
             }
         } catch (Exception | Error failure) {
             if (!isClosed.get() && !wasCutShort.getAsBoolean()) {
