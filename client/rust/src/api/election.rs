@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lockstep_client_core::Time;
+use tokio::sync::oneshot;
 
 use crate::api::backoff::{BACKOFF_MAX, BACKOFF_MIN};
 use crate::api::guard::{LockGuard, LockHandle};
@@ -18,6 +19,8 @@ use crate::runtime::log::log;
 
 /// How long work may keep running after a resignation or handover.
 pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a leader's work may take to stop without a warning.
+const OVERDUE_DELAY: Duration = Duration::from_secs(10);
 
 impl Lock {
     /// Runs `work` each time this client acquires the lock, for leader election or an active/standby worker.
@@ -27,7 +30,8 @@ impl Lock {
     ///
     /// A [resignation](LockHandle::resign) or [release request](LockHandle::release_requested)
     /// [asks the work to stop](LockHandle::stop_requested). It has 2 s to finish, with a valid fence, before
-    /// it is cancelled. The client then releases the lock and waits for it again.
+    /// it is cancelled. The client then releases the lock and waits for it again. Work that is still running
+    /// after 10 s, such as work that blocks its thread, is logged once.
     ///
     /// An error of `work` that follows a loss or a release request is logged, and the client campaigns again.
     /// Any other error is returned. Unless it follows a shutdown or a close, it is also logged.
@@ -135,6 +139,23 @@ pub(crate) async fn with_cleanup<T>(
     unless(timeout, while_held(handle, work)).await.flatten()
 }
 
+/// Logs once if the result still exists 10 s after the leader was asked to stop. The timer runs on the client's
+/// thread, because the work may block its own.
+fn warn_if_overdue(handle: LockHandle) -> oneshot::Sender<()> {
+    let (running, returned) = oneshot::channel();
+    let runtime = handle.runtime().clone();
+    runtime.spawn(unless(returned, async move {
+        handle.stop_signalled().await;
+        handle.host().sleep(OVERDUE_DELAY).await;
+        log!(
+            WARN, lock = Vec::from_iter(handle.names()).join(", ");
+            "the leader's work is still running 10 s after it was asked to stop; if it hangs, kill and restart \
+             this process"
+        );
+    }));
+    running
+}
+
 /// A candidate in an election. See [`Lock::campaign`].
 #[derive(Debug)]
 #[must_use = "a campaign does nothing until you call `next`"]
@@ -163,7 +184,8 @@ impl Campaign {
         let guard = self.lock.acquire().await?;
         guard.supervise(&self.shutdown);
         self.stable_at = host.after(BACKOFF_MAX);
-        Ok(Leadership { lock: self.lock.clone(), guard })
+        let running = warn_if_overdue(guard.handle());
+        Ok(Leadership { lock: self.lock.clone(), guard, running })
     }
 
     /// Logs the error of the work that ends an election. An election often runs in a task whose result is not
@@ -184,6 +206,8 @@ impl Campaign {
 pub struct Leadership {
     lock: Lock,
     pub(crate) guard: LockGuard,
+    /// Dropping it cancels the warning about overdue work.
+    running: oneshot::Sender<()>,
 }
 
 impl Leadership {
@@ -217,7 +241,8 @@ impl Leadership {
     }
 
     pub(crate) async fn finish<T, E: Display>(self, result: Option<Result<T, E>>) -> Result<Option<T>, E> {
-        let Leadership { lock, guard } = self;
+        let Leadership { lock, guard, running } = self;
+        drop(running);
         // Work that fails to read its fence after a close has ended normally.
         let is_expected = lock.client.is_closed() && guard.has_reported_loss();
         if guard.has_resigned() && guard.is_held() {

@@ -175,6 +175,24 @@ impl LockHandle {
         }
     }
 
+    /// Like [`LockHandle::is_stop_requested`], for an observer of the work. It checks no deadline, because that
+    /// would give up a lock whose session may recover before the work looks.
+    #[doc(hidden)]
+    pub fn is_stop_signalled(&self) -> bool {
+        self.0.holds.iter().any(|hold| hold.state().end.get().is_some())
+            || self.has_resigned()
+            || self.0.supervisor.get().is_some_and(|it| it.shutdown.is_triggered())
+    }
+
+    /// Resolves when [`LockHandle::is_stop_signalled`] becomes true.
+    pub(crate) async fn stop_signalled(&self) {
+        tokio::select! {
+            _ = first_of(self.0.holds.iter().map(|hold| hold.lost())) => {}
+            () = self.resigned() => {}
+            () = first_of(self.0.supervisor.get().into_iter().map(|it| it.shutdown.triggered())) => {}
+        }
+    }
+
     /// Returns whether an operator has asked for any of the locks with `lockstep revoke`.
     pub fn is_release_requested(&self) -> bool {
         match &self.0.validity {
