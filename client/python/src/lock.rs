@@ -172,6 +172,11 @@ impl Hold {
         self.0.get().map_or(true, |state| state.stop.is_triggered() || state.handle.is_stop_requested())
     }
 
+    /// Checks no deadline, and so never gives up the lock.
+    fn is_stop_signalled(&self) -> bool {
+        self.handle().map_or(true, LockHandle::is_stop_signalled)
+    }
+
     /// Finishes when the work must stop.
     fn stopping(&self) -> Result<Task> {
         let handle = self.handle()?.clone();

@@ -27,6 +27,7 @@ from ._cancellation import Canceller
 from ._closing import closing
 from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_unfinished
 from ._errors import ClosedError, LockstepError
+from ._overdue import warn_if_overdue
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
 from ._scope import enters, exits_async
@@ -236,7 +237,8 @@ class AsyncLock(BaseLock):
                 backoff.start_term()
                 with _when_set(stop, hold._hold.request_stop):
                     async with hold:
-                        result = None if stop.is_set() else refuse_unfinished(work, await work(hold))
+                        with warn_if_overdue(hold, stop):
+                            result = None if stop.is_set() else refuse_unfinished(work, await work(hold))
                         has_resigned = hold.release_requested
                 if not hold._was_lost and not has_resigned:
                     return result

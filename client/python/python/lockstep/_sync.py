@@ -29,6 +29,7 @@ from ._closing import NESTED_CLOSE_TIMEOUT, closing
 from ._decorator import Decorated, HoldAfterSelf, HoldFirst, HoldSecond, refuse_unfinished
 from ._errors import ClosedError
 from ._loss import LossTimer
+from ._overdue import warn_if_overdue
 from ._partition import BasePartition, BasePartitions, Failures, Restarts
 from ._records import Assignment, Batch, Held, LockInfo, LockSummary, TokenInfo
 from ._scope import enters, exits
@@ -223,7 +224,7 @@ class Lock(BaseLock):
                 hold._register()
                 hold._stop = stop
                 backoff.start_term()
-                with hold:
+                with hold, warn_if_overdue(hold, stop):
                     result = None if stop.is_set() else _finished(work, work(hold))
                     has_resigned = hold.release_requested
                 if not hold._was_lost and not has_resigned:
