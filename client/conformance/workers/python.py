@@ -7,6 +7,7 @@ import gc
 import os
 import sys
 import threading
+import time
 
 import lockstep
 
@@ -84,6 +85,8 @@ class Pool:
         self.partitions[index] = hold
         failure = self.failures[index] = asyncio.Future()
         emit("started", self.id, index, hold.fence)
+        if self.style == "blocking":
+            time.sleep(60)
         stop = asyncio.create_task(hold.wait_stop_requested())
         try:
             await asyncio.wait([failure, stop], return_when=asyncio.FIRST_COMPLETED)

@@ -85,6 +85,11 @@ impl Pool {
         self.runs.lock().expect("no update panics").insert(index.to_string(), run.clone());
         println!("started {id} {index} {}", handle.fence()?);
         let _stopped = PrintOnDrop(format!("stopped {id} {index}"));
+        if style == "blocking" {
+            std::thread::sleep(Duration::from_secs(60));
+        } else if style == "pending" {
+            tokio::time::sleep(Duration::from_secs(60)).await;
+        }
         tokio::select! {
             () = run.fail.triggered() => return failure,
             () = run.exit.triggered() => std::process::exit(3),
