@@ -257,7 +257,8 @@ def test_command_keeps_the_lock_while_it_shuts_down(deployment, run, name):
     process.terminate()
     time.sleep(5.5)
     assert deployment.admin.check(name, fence)
-    finish(process, 0)
+    # The command exits with 0, but leaves its child running.
+    finish(process, 76, "stopping its remaining processes")
 
 
 @pytest.mark.parametrize("force", [False, True])

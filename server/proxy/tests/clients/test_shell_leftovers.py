@@ -3,13 +3,16 @@
 import contextlib
 import lzma
 import os
+import re
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import test_shell
 from deployment import Deployment
 from test_shell import CONFINE, FOREIGN, find_watchdog, finish, is_alive, paused, read_fence, run  # noqa: F401
 
@@ -25,6 +28,18 @@ launchers = pytest.mark.parametrize("launcher", ["", "timeout 100"], ids=["same 
 def expect_wait(process: subprocess.Popen[str], leftover: int) -> None:
     line = process.stderr.readline()
     assert WAITING in line and f"sleep (pid {leftover})" in line, line
+
+
+def shorten(monkeypatch: pytest.MonkeyPatch, directory: Path, **limits_ms: int) -> None:
+    """Replaces the script with a copy that has other values for some constants."""
+    text = test_shell.SCRIPT.read_text()
+    for constant, value in limits_ms.items():
+        text, count = re.subn(rf"\b{constant}=\d+", f"{constant}={value}", text)
+        assert count == 1, constant
+    copy = directory / "with-lock"
+    copy.write_text(text)
+    copy.chmod(0o755)
+    monkeypatch.setattr(test_shell, "SCRIPT", copy)
 
 
 @pytest.mark.parametrize(
@@ -60,6 +75,74 @@ def test_leftovers_are_stopped_after_a_minute(deployment: Deployment, run: Run, 
     _, stop = process.communicate(timeout=30)[1].splitlines()
     assert process.returncode == 3 and f"the command exited 60s ago; {STOPPING}" in stop
     assert all(f"sleep (pid {pid})" in stop for pid in leftovers), stop
+
+
+@pytest.mark.parametrize(("code", "expected"), [(0, 76), (3, 3)])
+def test_stopped_upload_is_no_success(
+    deployment: Deployment, run: Run, name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, code: int, expected: int
+) -> None:
+    shorten(monkeypatch, tmp_path, LEFTOVER_TIMEOUT_MS=2000)
+    process = run(f"echo dump | tee >(sleep 100; echo uploaded); exit {code}", ttl=30)
+    assert finish(process, expected, f"the command exited 2s ago; {STOPPING}") == "dump\n"
+    assert deployment.admin.get(name).holders == []
+
+
+def test_signal_that_stops_a_leftover_is_no_success(run: Run) -> None:
+    process = run("sleep 100 & echo $!", ttl=30)
+    expect_wait(process, read_fence(process))
+    process.terminate()
+    finish(process, 76, STOPPING)
+
+
+def test_clean_shutdown_is_a_success(run: Run) -> None:
+    process = run("trap 'kill $!; wait; exit 0' TERM; (echo 1; exec sleep 100) & wait", ttl=30)
+    read_fence(process)
+    process.terminate()
+    assert process.communicate(timeout=30) == ("", "") and process.returncode == 0
+
+
+# As on a host with many processes, no scan finishes within a limit of 0.
+@pytest.mark.parametrize("search_ms", [150, 0])
+def test_zombie_is_no_stopped_work(run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, search_ms: int) -> None:
+    shorten(monkeypatch, tmp_path, LEFTOVER_TIMEOUT_MS=2000, SEARCH_MS=search_ms)
+    # The daemon never reaps its child, which stays in the command's group.
+    process = run("(sleep 0.5 & exec setsid sleep 100) > /dev/null 2>&1 & echo $!; sleep 1", ttl=30)
+    daemon = read_fence(process)
+    try:
+        errors = process.communicate(timeout=30)[1]
+        assert process.returncode == 0 and STOPPING not in errors, errors
+    finally:
+        os.kill(daemon, signal.SIGKILL)
+
+
+def test_orphan_that_a_slow_scan_has_missed_is_no_success(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    shorten(monkeypatch, tmp_path, SEARCH_MS=0)
+    finish(run("timeout 100 sleep 100 & sleep 1", ttl=30), 76, STOPPING)
+
+
+@pytest.mark.parametrize("setsid", ["os.setsid()", "os.setpgid(0, 0)"], ids=["session", "group"])
+def test_reused_id_of_a_finished_su_session_is_spared(run: Run, tmp_path: Path, setsid: str) -> None:
+    # In a PID namespace, the test can choose the next id. All its processes end with the first.
+    host = tmp_path / "host.py"
+    host.write_text(f"""if True:
+        import os, subprocess, sys, time
+        script = subprocess.Popen(sys.argv[1:], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        session = int(script.stdout.readline())
+        script.stdout.readline()
+        # The watchdog must see that the session has ended.
+        time.sleep(2)
+        with open("/proc/sys/kernel/ns_last_pid", "w") as file:
+            file.write(str(session - 1))
+        stranger = subprocess.Popen(["sleep", "100"], preexec_fn=lambda: {setsid})
+        assert stranger.pid == session
+        script.communicate(timeout=20)
+        print(script.returncode, stranger.poll())
+    """)
+    setup = f'set -- unshare --pid --kill-child --mount-proc setsid {sys.executable} {host} "$@"'
+    process = run("su nobody -s /bin/sh -c 'echo $$; sleep 3'; echo; read; exit 1", ttl=60, setup=setup)
+    assert process.communicate(timeout=30) == ("1 None\n", "")
 
 
 @pytest.mark.parametrize(

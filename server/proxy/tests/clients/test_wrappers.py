@@ -23,6 +23,7 @@ SERVER = "nohup sleep 100 > /dev/null 2>&1 & echo $!"
 DETACHED_SERVER = "setsid --fork sh -c 'echo $$; exec sleep 100 > /dev/null 2>&1'"
 PYTHON_TIMEOUT = f"{sys.executable} -c 'import subprocess, sys; subprocess.run(sys.argv[1:], timeout=3)'"
 STOPPING = "stopping the work behind su or runuser"
+SPARED = "these processes keep running without the lock: "
 
 
 @dataclass(frozen=True)
@@ -102,7 +103,8 @@ def test_failure_stops_the_work_behind_su(
     run = start(script, job)
     with deployment.admin.lock(name, timeout=30):
         assert not is_alive(run.pid)
-    assert f"sleep (pid {run.pid})" in run.finish(code)
+    errors = run.finish(code)
+    assert f"sleep (pid {run.pid})" in errors and SPARED not in errors, errors
 
 
 @pytest.mark.parametrize("stop", ["signal", "forced revoke", "killed holder"])
@@ -156,6 +158,20 @@ def test_server_survives(start: Start, script: str, job: str, code: int) -> None
     run = start(script, job)
     assert STOPPING not in run.finish(code)
     time.sleep(0.2)
+    assert is_alive(run.pid)
+
+
+@pytest.mark.parametrize(
+    ("script", "job", "code"),
+    [
+        pytest.param(f"trap 'sleep 7' EXIT; timeout 3 {SU} -c \"$0\" || exit", JOB, 124, id="slow trap"),
+        pytest.param(f'{SU} -c "$0"', f"{SERVER}; sleep 2.5", 0, id="success"),
+        pytest.param(f'{SU} -c "$0"; sleep 2', f"bash -mc '{SERVER}'; sleep 2.5", 0, id="other group"),
+    ],
+)
+def test_surviving_work_behind_su_is_named(start: Start, script: str, job: str, code: int) -> None:
+    run = start(script, job)
+    assert f"(pid {run.pid})" in run.finish(code).partition(SPARED)[2]
     assert is_alive(run.pid)
 
 
