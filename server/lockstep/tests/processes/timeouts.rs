@@ -69,10 +69,14 @@ fn node_that_answers_only_after_the_discovery_is_not_down() {
 
 #[test]
 fn longer_timeout_gives_a_slow_node_more_time() {
-    static FIRST_REPLY: OnceLock<Instant> = OnceLock::new();
+    static STALL_END: OnceLock<Instant> = OnceLock::new();
     let cluster = Cluster::start(1);
     let slow = relay(cluster.nodes[0].client, |request| {
-        request != kind::STATUS || FIRST_REPLY.get_or_init(Instant::now).elapsed() > Duration::from_secs(3)
+        if request == kind::STATUS {
+            let end = STALL_END.get_or_init(|| Instant::now() + Duration::from_secs(3));
+            std::thread::sleep(end.saturating_duration_since(Instant::now()));
+        }
+        true
     });
     // A busy host can add the finding of a slow disk.
     let output = Cli::of(&cluster).at(&[slow]).run("health --timeout 90s");
