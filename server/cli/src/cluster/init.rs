@@ -85,13 +85,17 @@ pub(crate) async fn run(
 ) -> Result<u8, Error> {
     // A new cluster has no id yet, and an existing one must be noticed whatever its id.
     cluster.expected_id = None;
-    let deadline = Instant::now() + cluster.timeout;
+    let started = Instant::now();
+    let deadline = started + cluster.timeout;
     let mut layout = None::<Layout>;
     let mut is_new = false;
     let mut reported = String::new();
     loop {
         let addresses = layout.as_ref().map_or(&cluster.endpoints, |layout| &layout.members).clone();
-        let nodes = observe(&cluster, &addresses).await?;
+        // A busy node completes TLS handshakes late, and would miss every attempt of a fixed length.
+        let patience =
+            started.elapsed().min(deadline.saturating_duration_since(Instant::now())).max(ATTEMPT_TIMEOUT);
+        let nodes = observe(&cluster.with_timeout(patience), &addresses).await?;
         let states = nodes.iter().map(|node| node.as_ref().map_or(MemberState::Unknown, |node| node.state));
         let states: Vec<MemberState> = states.collect();
         let mut step = init_step(&states);
@@ -187,8 +191,7 @@ pub(crate) async fn run(
                 ignores_backups: ignore_backups,
                 ignores_peers: ignore_peers,
             };
-            match provision(&addresses[index], Some(assignment), ATTEMPT_TIMEOUT, &cluster.credentials).await
-            {
+            match provision(&addresses[index], Some(assignment), patience, &cluster.credentials).await {
                 // The node is already formatting, or has restarted.
                 Ok(_) | Err(Error::Rejected { status: Status::Conflict, .. }) => {}
                 Err(Error::Rejected { status: Status::Invalid, detail, .. }) => {
@@ -263,8 +266,8 @@ async fn await_leader(cluster: &Cluster, cell: CellId) -> Result<(), Error> {
 async fn observe(cluster: &Cluster, addresses: &[String]) -> Result<Vec<Result<Observed, Error>>, Error> {
     let mut queries = JoinSet::new();
     for (index, address) in addresses.iter().cloned().enumerate() {
-        let credentials = cluster.credentials.clone();
-        queries.spawn(async move { (index, provision(&address, None, ATTEMPT_TIMEOUT, &credentials).await) });
+        let (credentials, timeout) = (cluster.credentials.clone(), cluster.timeout);
+        queries.spawn(async move { (index, provision(&address, None, timeout, &credentials).await) });
     }
     let mut replies = queries.join_all().await;
     replies.sort_by_key(|(index, _)| *index);
@@ -288,7 +291,7 @@ async fn observe(cluster: &Cluster, addresses: &[String]) -> Result<Vec<Result<O
 
 async fn observe_formatted(cluster: &Cluster, address: &str) -> Result<Observed, Error> {
     let credentials = &cluster.credentials;
-    let info = match members_of(address, ClusterId::default(), CellId(0), ATTEMPT_TIMEOUT, credentials).await
+    let info = match members_of(address, ClusterId::default(), CellId(0), cluster.timeout, credentials).await
     {
         // Only a bootstrapped cluster has nodes that lack a cell.
         Err(Error::NotHosted { node: info, .. }) => {
@@ -298,7 +301,7 @@ async fn observe_formatted(cluster: &Cluster, address: &str) -> Result<Observed,
         }
         result => result?,
     };
-    let status = status_of(address, info.cluster, CellId(0), ATTEMPT_TIMEOUT, credentials).await?;
+    let status = status_of(address, info.cluster, CellId(0), cluster.timeout, credentials).await?;
     let state = match status.role {
         ReplicaRole::Bootstrapping if status.lineage.epoch > Epoch(0) => MemberState::Restored,
         ReplicaRole::Bootstrapping => MemberState::Formatted(info.cluster),
