@@ -77,8 +77,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// Exits with the command's exit code, or 128+N if signal N killed it. Other exit codes: 69 cluster
 /// unreachable; 70 request rejected or outcome unknown; 74 cluster out of disk space;
-/// 75 lock not acquired; 76 lock lost or revoked; 77 permission denied; 126 command not executable;
-/// 127 command not found.
+/// 75 lock not acquired; 76 lock lost or revoked, or a signal has stopped the processes that a successful command
+/// had left; 77 permission denied; 126 command not executable; 127 command not found.
 #[derive(Args, Debug)]
 pub struct LockArgs {
     /// One or more lock names (/ls/<namespace>/...)

@@ -83,6 +83,9 @@ struct Remainder {
     waited_for: Option<i32>,
     is_reported: bool,
     is_su_work_killed: bool,
+    is_terminal_yielded: bool,
+    /// A signal has stopped these processes after the leader's exit, so their work may be incomplete.
+    is_cut_short: bool,
 }
 
 /// The processes that get SIGTERM.
@@ -201,7 +204,9 @@ impl Group {
             return Report::MayBeRunning;
         }
         let is_interrupted = self.terminating_signal() == Some(Signal::INT);
-        Report::Ended { code: self.code(), is_interrupted, is_stopped: self.is_stopped() }
+        let is_cut_short = self.remainder.as_ref().is_some_and(|remainder| remainder.is_cut_short);
+        let code = if is_cut_short { exit::LOST } else { self.code() };
+        Report::Ended { code, is_interrupted, is_stopped: self.is_stopped() }
     }
 
     pub(crate) fn reap(&mut self) {
@@ -213,6 +218,7 @@ impl Group {
         // If the command dies of this signal, it orphans processes that are not daemons.
         self.settle_daemons();
         if asks_to_exit(signal) {
+            self.cut_short();
             self.on_stop_request();
         }
         match signal {
@@ -234,6 +240,21 @@ impl Group {
             Phase::Running { .. } | Phase::Stopping { .. } => false,
             Phase::Terminated { is_expiring, .. } => is_expiring,
             Phase::Killed { .. } | Phase::Abandoned => true,
+        }
+    }
+
+    /// Turns a success into a failure if a signal is about to stop the work that the command has left behind.
+    fn cut_short(&mut self) {
+        let has_succeeded = matches!(self.phase, Phase::Running { .. }) && self.code() == 0;
+        if has_succeeded
+            && self.has_remaining_processes()
+            && !self.unstoppable.are_alone()
+            && let Some(remainder) = &mut self.remainder
+        {
+            remainder.is_cut_short = true;
+            self.notify(
+                "stopping the processes that the command has left; their work may be incomplete".to_owned(),
+            );
         }
     }
 
@@ -288,6 +309,8 @@ impl Group {
             waited_for: None,
             is_reported: false,
             is_su_work_killed: false,
+            is_terminal_yielded: false,
+            is_cut_short: false,
         });
         if !matches!(self.phase, Phase::Running { .. }) {
             return;
@@ -493,6 +516,11 @@ impl Group {
         let has_survivors = self.has_remaining_processes() || (self.has_hidden && self.has_hidden_members());
         if !has_survivors {
             return true;
+        }
+        if let Some(remainder) = &mut self.remainder
+            && !std::mem::replace(&mut remainder.is_terminal_yielded, true)
+        {
+            self.reports.push(Report::YieldsTerminal);
         }
         if let Phase::Killed { at, is_survivor_reported } = &mut self.phase {
             if at.elapsed() > KILL_TIMEOUT {

@@ -115,7 +115,7 @@ pub(crate) enum Report {
     MayBeRunning,
     /// The command is blocked until it gets the terminal.
     WantsTerminal,
-    /// Only processes that refuse signals remain, so Ctrl-C must reach the holder.
+    /// The command has exited and left processes, so Ctrl-C must reach the holder.
     YieldsTerminal,
     /// All of the command's processes have exited.
     Ended {

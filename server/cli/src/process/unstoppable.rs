@@ -17,7 +17,6 @@ pub(crate) struct Unstoppable {
     are_alone: bool,
     is_stop_requested: bool,
     is_reported: bool,
-    is_terminal_returned: bool,
     /// When the limited wait began.
     limited_since: Option<Instant>,
 }
@@ -39,15 +38,17 @@ impl Unstoppable {
         refuses_signals(watched) != self.are_alone
     }
 
+    /// Returns whether the last scan has found only processes that refuse signals.
+    pub(crate) fn are_alone(&self) -> bool {
+        self.are_alone
+    }
+
     pub(crate) fn on_stop_request(&mut self) {
         self.is_stop_requested = true;
     }
 
     /// Adds the reports that are due. Returns whether the limited wait has elapsed.
     pub(crate) fn poll(&mut self, reports: &mut Vec<Report>) -> bool {
-        if self.are_alone && !std::mem::replace(&mut self.is_terminal_returned, true) {
-            reports.push(Report::YieldsTerminal);
-        }
         let is_limited = self.are_alone && self.is_stop_requested;
         if !self.is_reported && !is_limited {
             self.processes.retain(|process| refuses_signals(process.pid));
@@ -69,8 +70,8 @@ impl Unstoppable {
     fn advice(&self) -> Report {
         Report::Message(format!(
             "not permitted to stop {}; the lock stays held for such processes. Wait for them, or stop them as \
-             their user or as root. To give up the lock although they still run, send SIGTERM to `lockstep`, \
-             which waits another {KILL_TIMEOUT:?}",
+             their user or as root. If no other process remains, not even sudo, SIGTERM makes `lockstep` give \
+             up the lock after {KILL_TIMEOUT:?}, although they still run",
             Process::describe_all(&self.processes)
         ))
     }

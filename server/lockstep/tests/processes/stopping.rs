@@ -380,6 +380,19 @@ fn remaining_processes_get_one_sigterm_and_keep_the_lock() {
 }
 
 #[test]
+fn signal_that_stops_the_work_of_a_finished_command_is_no_success() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    for (signal, own_code, code) in [(Signal::TERM, 0, LOST), (Signal::INT, 0, LOST), (Signal::TERM, 3, 3)] {
+        let holder = spawn(&cli, &format!("lock {NAME}"), &format!("sleep 60 & exit {own_code}"));
+        await_stderr(&holder, "holding the lock for");
+        holder.signal(signal);
+        expect_exit(holder, code, if code == LOST { "may be incomplete" } else { "" });
+        cli.ok(TRY_LOCK);
+    }
+}
+
+#[test]
 fn documented_trap_sends_its_step_one_sigterm() {
     let guide = include_str!("../../../../docs/guide/shell.md");
     let mut blocks = guide.split("```").filter_map(|block| block.strip_prefix("sh\n"));
