@@ -38,7 +38,7 @@ pub struct Cluster {
     pub cells: u16,
     /// Called if discovery or a connection has had no response for 2 s. The attempt continues.
     pub on_silence: Option<fn(&Cluster)>,
-    /// A status query waits for the whole of `timeout`, because a node that stays silent will be reported as down.
+    /// A status query waits for the whole of `timeout`, which a busy node may need for its TLS handshake.
     pub is_patient: bool,
     /// The nodes that have answered so far. All copies share it.
     pub answers: Arc<Mutex<Answers>>,

@@ -123,6 +123,7 @@ pub(crate) async fn run(
             }
             (InitStep::Done(id), Some(layout), _) if is_new => {
                 cluster.id = id;
+                cluster.is_patient = true;
                 for cell in (0..layout.cells).map(CellId) {
                     cluster.timeout = deadline.saturating_duration_since(Instant::now()).max(ATTEMPT_TIMEOUT);
                     await_leader(&cluster, cell).await?;
