@@ -162,9 +162,12 @@ fn start_proxy(endpoint: &str, options: &str) -> (Process, ApiClient) {
 }
 
 fn run(test: impl Future<Output = ()>) {
+    run_within(3 * WAIT_TIMEOUT, test);
+}
+
+fn run_within(limit: std::time::Duration, test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime
-        .block_on(async { tokio::time::timeout(3 * WAIT_TIMEOUT, test).await.expect("the test timed out") });
+    runtime.block_on(async { tokio::time::timeout(limit, test).await.expect("the test timed out") });
 }
 
 /// Polls a condition, until [`run`] times out.

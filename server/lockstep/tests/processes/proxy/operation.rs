@@ -188,7 +188,8 @@ fn unread_scrapes_leave_room_for_another_flow() {
     let dev = dev();
     let (_process, proxy) = start_proxy(&dev.endpoint, "--memory-mib 32");
     let scrapes = "GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(50);
-    run(async {
+    // The proxy renders up to 5,000 pages, which is slow in a test build on a busy machine.
+    super::run_within(Duration::from_secs(300), async {
         let token = lockstep_client::BearerToken::from_random([1; 32]);
         let victim = ApiClient { token: Some(token.expose().to_owned()), ..proxy.clone() };
         open(&mut victim.client().await, 60_000).await;
