@@ -233,11 +233,10 @@ async fn monitor(
     loop {
         // A stopped supervisor would enforce no deadline.
         let _ = kill_process(supervisor, Signal::CONT);
-        if wants_terminal && terminal.is_none() {
-            terminal = Terminal::give(group);
-            if terminal.is_some() {
-                request(&mut requests, Request::HasTerminal).await;
-            }
+        if wants_terminal && let Some(given) = Terminal::give(group) {
+            wants_terminal = false;
+            terminal = Some(given);
+            request(&mut requests, Request::HasTerminal).await;
         }
         let until = holds.safe_until();
         if until != sent_deadline {
@@ -264,7 +263,10 @@ async fn monitor(
                 Some(Report::Started(id)) => group = id,
                 Some(Report::Daemons(sessions)) => daemons = sessions,
                 Some(Report::Overdue) => is_overdue = true,
-                Some(Report::WantsTerminal) => wants_terminal = true,
+                Some(Report::WantsTerminal) => {
+                    wants_terminal = true;
+                    reclaims_left = 0;
+                }
                 Some(Report::YieldsTerminal) => {
                     wants_terminal = false;
                     reclaims_left = RECLAIMS_MAX;

@@ -169,10 +169,13 @@ impl Group {
         if self.options.is_subreaper {
             reap_children(self.id);
         }
-        let stopped = waitid(WaitId::Pid(self.id), WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
+        // The terminal stops a whole group, so the orphans show that once the leader has exited.
+        let watched =
+            if self.remainder.is_some() { WaitId::Pgid(Some(self.id)) } else { WaitId::Pid(self.id) };
+        let stopped = waitid(watched, WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
         let signal = stopped.ok().flatten().and_then(|status| status.stopping_signal());
         match signal.and_then(Signal::from_named_raw) {
-            Some(Signal::TTIN | Signal::TTOU) if !self.has_terminal => {
+            Some(Signal::TTIN | Signal::TTOU) if !self.has_terminal || self.remainder.is_some() => {
                 self.reports.push(Report::WantsTerminal)
             }
             Some(Signal::TSTP) => {

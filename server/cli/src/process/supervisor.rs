@@ -115,7 +115,7 @@ pub(crate) enum Report {
     MayBeRunning,
     /// The command is blocked until it gets the terminal.
     WantsTerminal,
-    /// The command has exited and left processes, so Ctrl-C must reach the holder.
+    /// The command has exited and left processes, so Ctrl-C must reach the holder, unless they want the terminal.
     YieldsTerminal,
     /// All of the command's processes have exited.
     Ended {

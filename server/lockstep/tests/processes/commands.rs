@@ -373,6 +373,20 @@ fn lock_reports_cell_not_bootstrapped() {
     assert_eq!(cli.eventually("lock /ls/a/b --timeout 1s -- true", 69, reason).stdout, "");
 }
 
+#[test]
+fn process_that_outlives_the_command_can_read_the_terminal() {
+    let cluster = Cluster::start(1);
+    let cli = Cli::of(&cluster);
+    cli.write("job", "(sleep 2; read line < /dev/tty; echo $line > read) &");
+    let mut terminal = cli.command("script");
+    terminal.args(["-qec", &format!("exec {PROGRAM} lock {NAME} -- sh job"), "/dev/null"]);
+    let mut terminal = terminal.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("util-linux");
+    terminal.stdin.as_mut().expect("stdio is piped").write_all(b"hello\n").expect("write failed");
+    wait_until("the holder exits", WAIT_TIMEOUT, || terminal.try_wait().expect("a child"));
+    assert!(terminal.wait().expect("a child").success());
+    assert_eq!(cli.read("read"), "hello\n");
+}
+
 /// Other processes in a pipeline can use the terminal. The lock is released in either case.
 #[test]
 fn command_gets_terminal_only_when_it_reads() {

@@ -131,7 +131,7 @@ fn own_process_is_still_stopping() {
     host.expect_limit(holder, |_| host.cli.write("gate", ""));
 }
 
-/// The command has the terminal, so Ctrl-C would not reach the holder.
+/// The command had the terminal, where Ctrl-C would not reach the holder.
 fn ctrl_c_and_an_end_within_the_limit() {
     let host = Host::new("exit 3");
     let screen = std::fs::File::create(host.cli.path("screen")).unwrap();
