@@ -93,9 +93,9 @@ pub(crate) async fn run(
     loop {
         let addresses = layout.as_ref().map_or(&cluster.endpoints, |layout| &layout.members).clone();
         // A busy node completes TLS handshakes late, and would miss every attempt of a fixed length.
-        let patience =
+        let attempt_timeout =
             started.elapsed().min(deadline.saturating_duration_since(Instant::now())).max(ATTEMPT_TIMEOUT);
-        let nodes = observe(&cluster.with_timeout(patience), &addresses).await?;
+        let nodes = observe(&cluster.with_timeout(attempt_timeout), &addresses).await?;
         let states = nodes.iter().map(|node| node.as_ref().map_or(MemberState::Unknown, |node| node.state));
         let states: Vec<MemberState> = states.collect();
         let mut step = init_step(&states);
@@ -192,7 +192,8 @@ pub(crate) async fn run(
                 ignores_backups: ignore_backups,
                 ignores_peers: ignore_peers,
             };
-            match provision(&addresses[index], Some(assignment), patience, &cluster.credentials).await {
+            match provision(&addresses[index], Some(assignment), attempt_timeout, &cluster.credentials).await
+            {
                 // The node is already formatting, or has restarted.
                 Ok(_) | Err(Error::Rejected { status: Status::Conflict, .. }) => {}
                 Err(Error::Rejected { status: Status::Invalid, detail, .. }) => {
