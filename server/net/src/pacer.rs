@@ -1,8 +1,8 @@
 //! Slows a port's handshakes while the threads that serve its established connections lag, and CPU time is
 //! scarce.
 //!
-//! A low priority is not enough under a cgroup's quota: handshakes on an otherwise idle CPU spend the quota,
-//! and the kernel then throttles every thread.
+//! A low priority could not replace this. Under a cgroup's quota, handshakes on an otherwise idle CPU spend the
+//! quota, and the kernel then throttles every thread.
 
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;

@@ -183,7 +183,7 @@ pub(crate) struct Acceptor {
     listener: Arc<TcpListener>,
     ingress: Arc<Ingress>,
     runtime: Runtime,
-    /// Only for clients with TLS. Peers are few, and their handshakes must not have a low priority.
+    /// Only for clients with TLS. Peers are few, so the thread that accepts them suffices.
     workers: Option<Runtime>,
 }
 
