@@ -399,8 +399,8 @@ fn documented_trap_sends_its_step_one_sigterm() {
     let script = blocks.find(|block| block.starts_with("trap ")).expect("the guide shows a trap");
     let cluster = Cluster::start(1);
     let cli = Cli::of(&cluster);
-    // The step takes a second to shut down.
-    cli.write("step", "trap 'echo term' TERM; sleep 60 & echo $1; wait; kill $!; sleep 1; echo stopped");
+    // The step takes a second to shut down. Its trap ends the wait, even if it runs before that has started.
+    cli.write("step", "sleep 60 & trap 'echo term; kill $!' TERM; echo $1; wait; sleep 1; echo stopped");
     let script = script.replace("./", "sh step ");
     for shell in ["sh", "bash"] {
         cli.write("job", &script);
