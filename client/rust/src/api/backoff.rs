@@ -28,6 +28,8 @@ pub(crate) struct Retries {
     refusal: Option<String>,
     /// An attempt before the latest may have been granted.
     is_in_doubt: bool,
+    /// How many locks of a set are held, and how many it has.
+    pub(crate) progress: (usize, usize),
 }
 
 impl Retries {
@@ -84,9 +86,12 @@ impl Retries {
 
     /// Explains an attempt that was abandoned.
     pub(crate) fn describe_silence(&self, wait: Duration, cause: &str) -> String {
-        match &self.refusal {
-            Some(detail) => format!("{detail}, and the last retry was not answered; {cause}"),
-            None => format!("no response within {wait:?}; {cause}"),
+        match (&self.refusal, self.progress) {
+            (Some(detail), _) => format!("{detail}, and the last retry was not answered; {cause}"),
+            (None, (held @ 1.., total)) => {
+                format!("acquired {held} of {total} locks within {wait:?}, one at a time; {cause}")
+            }
+            (None, _) => format!("no response within {wait:?}; {cause}"),
         }
     }
 }

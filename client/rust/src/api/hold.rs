@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lockstep_client_core::{AcquireOptions, CallId, Condition, LossReason, Outcome, Time};
-use lockstep_wire::FencingToken;
 use lockstep_wire::lease::HoldOptions;
 use lockstep_wire::limit::WAIT_MS_MAX;
 use lockstep_wire::reply::{EndReason, Grant};
 use lockstep_wire::request::Mode;
+use lockstep_wire::{FencingToken, Status};
 
 use crate::api::session::Session;
 use crate::driver::handle::{Command, Granted, TICKETS};
@@ -60,9 +60,25 @@ impl Session {
     /// Acquires a lock and reports its progress in `state`.
     pub(crate) async fn acquire_with(
         &self,
-        options: AcquireOptions,
+        mut options: AcquireOptions,
         state: Arc<HoldState>,
     ) -> Result<Hold, Error> {
+        let host = self.handle().host();
+        let deadline = host.now().plus_ms(options.wait_ms.into());
+        loop {
+            let (mode, timing, value) = (options.mode, options.timing, options.value.clone());
+            match self.acquire_once(options, Arc::clone(&state)).await {
+                // A new policy has ended the wait. The next acquire gets the reason.
+                Err(Error::Rejected { status: Status::Cancelled, .. }) => {}
+                result => return result,
+            }
+            state.is_queued.store(false, Ordering::Relaxed);
+            let wait_ms = u32::try_from(deadline.ms_since(host.now())).unwrap_or(WAIT_MS_MAX);
+            options = AcquireOptions { name: state.name.clone(), mode, wait_ms, value, timing };
+        }
+    }
+
+    async fn acquire_once(&self, options: AcquireOptions, state: Arc<HoldState>) -> Result<Hold, Error> {
         let operation = Operation::Acquire(Arc::clone(&state));
 
         if let Condition::Ended(reason) = self.condition() {

@@ -208,6 +208,7 @@ impl Lock {
                     None => Acquisition::new(mode),
                 };
                 if acquisition.hold.get().is_none() {
+                    retries.progress = (acquisitions.len(), self.names.len());
                     let timer = AcquireTimer::start(self.client.reporter(), name);
                     let acquire = pin!(self.acquire_one(name, mode, deadline, queue_max, &mut retries));
                     let hold = timer.finish(self.client.warn_if_nested(name, acquire).await)?;
