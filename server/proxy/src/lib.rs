@@ -6,6 +6,7 @@
 
 mod batch;
 mod budget;
+mod cluster;
 mod codec;
 mod concurrency;
 mod connection;

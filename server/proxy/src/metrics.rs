@@ -18,7 +18,7 @@ use prometheus_client::registry::Registry;
 use crate::TlsState;
 use crate::budget::Budget;
 use crate::limits::Pool;
-use crate::problem::Problem;
+use crate::problem::{Problem, WRONG_CLUSTER};
 use crate::upstream::Upstream;
 
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -59,6 +59,7 @@ impl Metrics {
         for status in Status::ALL.iter().filter(|it| it.retry() != Retry::Done || **it == Status::Lost) {
             drop(metrics.errors.get_or_create(&[("reason", status.name())]));
         }
+        drop(metrics.errors.get_or_create(&[("reason", WRONG_CLUSTER)]));
         CLOSURES.iter().for_each(|reason| drop(metrics.closed.get_or_create(&[("reason", *reason)])));
         metrics
     }

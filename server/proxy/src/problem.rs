@@ -7,7 +7,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use lockstep_client::{EndReason, FencingToken, Status};
 use lockstep_relay::Error;
-use lockstep_wire::Retry;
+use lockstep_wire::{ClusterId, Retry};
 use serde_json::json;
 use tonic::Code;
 use tonic_types::{ErrorDetails, StatusExt};
@@ -15,6 +15,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 use crate::limits::MEMORY_SETTING;
 use crate::v1;
 
+pub(crate) const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
 /// The suggested delay if the cell gave none.
 const RETRY_AFTER_MS: u32 = 100;
 /// A message can quote the request, and errors are not charged by size.
@@ -80,6 +81,16 @@ impl Problem {
         let detail = format!("the request did not arrive within {limit:?}; not executed, safe to retry");
         let problem = Problem::malformed(StatusCode::REQUEST_TIMEOUT, detail);
         Problem { reason: "REQUEST_TIMEOUT", code: Code::Unavailable, retry_after_ms: Some(0), ..problem }
+    }
+
+    /// Not a 5xx, for which a load balancer could take the proxy away from its own cluster's callers.
+    pub(crate) fn wrong_cluster(served: ClusterId, expected: ClusterId) -> Problem {
+        let detail = format!(
+            "this proxy serves cluster {served}, but the client expects cluster {expected}; remove its \
+             address, or correct LOCKSTEP_CLUSTER_ID"
+        );
+        let problem = Problem::malformed(StatusCode::MISDIRECTED_REQUEST, detail);
+        Problem { reason: WRONG_CLUSTER, code: Code::FailedPrecondition, ..problem }
     }
 
     pub(crate) fn lost(token: FencingToken, reason: EndReason) -> Problem {

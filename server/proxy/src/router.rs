@@ -37,7 +37,7 @@ use crate::problem::Problem;
 use crate::server::Shared;
 use crate::service::Api;
 use crate::v1::lock_service_server::{LockServiceServer, SERVICE_NAME};
-use crate::{json, openapi, v1};
+use crate::{cluster, json, openapi, v1};
 
 type Request = http::Request<Body>;
 /// Passes futures to the connection's task.
@@ -365,6 +365,7 @@ async fn dispatch(
         check_origin(shared, &head.uri, &head.headers)?;
     }
     let api = || {
+        cluster::check(&head.headers, &shared.upstream)?;
         credentials.map(|credentials| Api {
             connection: Arc::clone(connection),
             caller: Caller { flow: permit.flow(), credentials },

@@ -386,7 +386,8 @@ impl Relay {
             self.cells.iter().filter(|links| links.uplinks.iter().all(|uplink| uplink.link.is_responsive()));
         let cells_connected = connected.fold(0, |count, _| count + 1);
         let is_waiting_for_init = self.cells.is_empty() && self.discovery.has_found(Obstacle::NoData);
-        Stats { is_ready: cells_connected > 0, is_waiting_for_init, cells_connected, ..self.stats }
+        let cluster = Some(self.discovery.cluster()).filter(|id| *id != ClusterId::default());
+        Stats { is_ready: cells_connected > 0, is_waiting_for_init, cluster, cells_connected, ..self.stats }
     }
 
     /// Describes why a leader is not connected, if one is not. It names members, so callers must not see it.

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use lockstep_client_core::{Batch, LockInfo, LockSummary, SessionInfo, Time};
 use lockstep_wire::reply::{EndReason, Grant, Rejection};
-use lockstep_wire::{FencingToken, SessionName, Status};
+use lockstep_wire::{ClusterId, FencingToken, SessionName, Status};
 
 use crate::{Cursor, SessionHandle};
 
@@ -266,6 +266,8 @@ pub struct Stats {
     pub is_ready: bool,
     /// Whether no cluster has been found yet, and a node has responded that it has no data.
     pub is_waiting_for_init: bool,
+    /// The cluster that the proxy serves, once that is configured or learned. It never changes.
+    pub cluster: Option<ClusterId>,
     /// Number of cells, or 0 until a member has responded.
     pub cells: u16,
     /// Number of cells whose leader is connected.

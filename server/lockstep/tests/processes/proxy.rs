@@ -1,6 +1,7 @@
 //! The proxy, through a generated gRPC client and raw HTTP.
 
 mod batch;
+mod cluster_id;
 mod grpc;
 mod http;
 mod operation;
