@@ -1,5 +1,12 @@
 //! The HTTP form of the API: the proto3 JSON mapping, with server-sent events for streams.
 
+#[cfg(test)]
+pub(crate) mod generator;
+mod message;
+mod scalar;
+#[cfg(test)]
+mod tests;
+
 use std::convert::Infallible;
 
 use axum::body::Body;
@@ -7,8 +14,9 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use prost::Message;
-use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions};
+use prost_reflect::{Kind, MessageDescriptor, MethodDescriptor};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::problem::Problem;
 use crate::service::Api;
@@ -36,14 +44,14 @@ pub(crate) async fn call(
         let detail = "send `content-type: application/json`";
         return Err(Problem::malformed(StatusCode::UNSUPPORTED_MEDIA_TYPE, detail));
     }
-    let mut input = serde_json::Deserializer::from_slice(body);
-    let request = DynamicMessage::deserialize(method.input(), &mut input)
-        .and_then(|request| input.end().map(|()| request))
-        .map_err(|error| {
-            let fields = describe_fields(&method.input());
-            Problem::invalid(format!("invalid JSON request: {error}; the fields are {fields}"))
-        })?;
-    api.call_json(method, request).await
+    api.call_json(method, body).await
+}
+
+pub(crate) fn read<T: DeserializeOwned>(method: &MethodDescriptor, body: &[u8]) -> Result<T, Problem> {
+    serde_json::from_slice(body).map_err(|error| {
+        let fields = describe_fields(&method.input());
+        Problem::invalid(format!("invalid JSON request: {error}; the fields are {fields}"))
+    })
 }
 
 /// Lists a message's fields, with the values of its enums and the fields of its parts.
@@ -61,39 +69,24 @@ fn describe_fields(message: &MessageDescriptor) -> String {
     fields.collect::<Vec<_>>().join(", ")
 }
 
-pub(crate) fn typed<T: Message + Default>(request: DynamicMessage) -> Result<T, Problem> {
-    request.transcode_to().map_err(|error| Problem::invalid(error.to_string()))
-}
-
-fn dynamic(method: &MethodDescriptor, response: &impl Message) -> DynamicMessage {
-    DynamicMessage::decode(method.output(), &*response.encode_to_vec()).expect("the types match")
-}
-
 /// Appends a message as one line.
-fn write(message: &DynamicMessage, mut out: Vec<u8>) -> Vec<u8> {
-    let options = SerializeOptions::new().use_proto_field_name(true).skip_default_fields(false);
-    message.serialize_with_options(&mut serde_json::Serializer::new(&mut out), &options).expect("valid JSON");
+fn write(message: &impl Serialize, mut out: Vec<u8>) -> Vec<u8> {
+    serde_json::to_writer(&mut out, message).expect("valid JSON");
     out.push(b'\n');
     out
 }
 
 /// An acquire without a grant gets 423, so that a script that checks only the status stays safe.
-pub(crate) fn reply(method: &MethodDescriptor, response: &impl Message) -> Response {
-    let message = dynamic(method, response);
-    let outcome = message.get_field_by_name("outcome").and_then(|outcome| outcome.as_enum_number());
+pub(crate) fn reply(response: &impl Serialize, outcome: Option<i32>) -> Response {
     let is_locked = outcome.is_some_and(|outcome| outcome != i32::from(Outcome::Granted));
     let status = if is_locked { StatusCode::LOCKED } else { StatusCode::OK };
-    (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], write(&message, Vec::new())).into_response()
+    (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], write(response, Vec::new())).into_response()
 }
 
-pub(crate) fn events<T: Message + 'static>(
-    method: &MethodDescriptor,
-    messages: BoxStream<'static, Result<T, Problem>>,
-) -> Response {
-    let method = method.clone();
-    let events = messages.map(move |message| {
+pub(crate) fn events<T: Serialize + 'static>(messages: BoxStream<'static, Result<T, Problem>>) -> Response {
+    let events = messages.map(|message| {
         let mut event = match message {
-            Ok(message) => write(&dynamic(&method, &message), b"data: ".into()),
+            Ok(message) => write(&message, b"data: ".into()),
             Err(problem) => format!("event: error\ndata: {}\n", problem.to_json()).into(),
         };
         event.push(b'\n');

@@ -8,7 +8,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use lockstep_client::{EndReason, FencingToken, Mode, RequestId, SessionName, Status};
 use lockstep_relay::{Caller, LeaseKey, LeaseRelease, LeaseRenewal, WatchUpdate};
-use prost_reflect::{DynamicMessage, MethodDescriptor};
+use prost_reflect::MethodDescriptor;
 use tokio::time::timeout;
 use tonic::{Request, Response, Streaming};
 
@@ -246,9 +246,9 @@ fn with_heartbeats(parts: WatchParts) -> WatchParts {
     messages.boxed()
 }
 
-/// Exposes the methods over gRPC and JSON.
+/// Exposes the methods over gRPC and JSON. The field after `by` decides the HTTP status.
 macro_rules! expose {
-    ($($name:ident $method:ident($request:ident) -> $response:ident;)*) => {
+    ($($name:ident $method:ident($request:ident) -> $response:ident $(by $outcome:ident)?;)*) => {
         #[tonic::async_trait]
         impl LockService for Api {
             $(async fn $method(
@@ -283,11 +283,14 @@ macro_rules! expose {
             pub(crate) async fn call_json(
                 &self,
                 method: &MethodDescriptor,
-                request: DynamicMessage,
+                body: &[u8],
             ) -> Result<HttpResponse> {
                 Ok(match method.name() {
-                    $(stringify!($name) => json::reply(method, &self.$method(json::typed(request)?).await?),)*
-                    "Watch" => json::events(method, self.watch(json::typed(request)?).await?),
+                    $(stringify!($name) => {
+                        let response = self.$method(json::read(method, body)?).await?;
+                        json::reply(&response, None$(.or(Some(response.$outcome)))?)
+                    })*
+                    "Watch" => json::events(self.watch(json::read(method, body)?).await?),
                     name => unreachable!("{name} has no JSON route"),
                 })
             }
@@ -301,13 +304,13 @@ expose! {
     GetSession get_session(GetSessionRequest) -> GetSessionResponse;
     CloseSession close_session(CloseSessionRequest) -> CloseSessionResponse;
     ExpireSession expire_session(ExpireSessionRequest) -> ExpireSessionResponse;
-    Acquire acquire(AcquireRequest) -> AcquireResponse;
+    Acquire acquire(AcquireRequest) -> AcquireResponse by outcome;
     Release release(ReleaseRequest) -> ReleaseResponse;
     AcquireBatch acquire_batch(AcquireBatchRequest) -> AcquireBatchResponse;
     ReleaseBatch release_batch(ReleaseBatchRequest) -> ReleaseBatchResponse;
     Cancel cancel(CancelRequest) -> CancelResponse;
     SetValue set_value(SetValueRequest) -> SetValueResponse;
-    AcquireLease acquire_lease(AcquireLeaseRequest) -> AcquireLeaseResponse;
+    AcquireLease acquire_lease(AcquireLeaseRequest) -> AcquireLeaseResponse by outcome;
     RenewLease renew_lease(RenewLeaseRequest) -> RenewLeaseResponse;
     ReleaseLease release_lease(ReleaseLeaseRequest) -> ReleaseLeaseResponse;
     CheckToken check_token(CheckTokenRequest) -> CheckTokenResponse;

@@ -28,8 +28,10 @@ mod tests {
             .out_dir(output.path())
             .compile_fds(compiler.file_descriptor_set())
             .unwrap();
+        let json = crate::json::generator::generate(&compiler.descriptor_pool());
+        fs::write(output.path().join("json.rs"), json).unwrap();
 
-        for name in ["descriptors.bin", "lockstep.v1.rs"] {
+        for name in ["descriptors.bin", "json.rs", "lockstep.v1.rs"] {
             let fresh = fs::read(output.path().join(name)).unwrap();
             let path = root.join("generated").join(name);
             if std::env::var_os("UPDATE_EXPECT").is_some() {

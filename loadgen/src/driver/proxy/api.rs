@@ -1,6 +1,5 @@
 //! Single attempts at the proxy's calls, over gRPC or as JSON over HTTP.
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
@@ -11,8 +10,6 @@ use lockstep_proxy::v1;
 use lockstep_proxy::v1::lock_service_client::LockServiceClient;
 use lockstep_wire::Status;
 use lockstep_wire::reply::EndReason;
-use prost_reflect::prost::Message;
-use prost_reflect::{DescriptorPool, DynamicMessage};
 use serde::Deserialize;
 use tonic::Code;
 use tonic::body::Body;
@@ -23,9 +20,6 @@ use super::channel::{Channel, Target};
 use crate::cluster::proxy::Protocol;
 
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-
-static DESCRIPTORS: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(v1::DESCRIPTORS).expect("the descriptors are valid"));
 
 /// Why an attempt failed.
 #[derive(Debug)]
@@ -109,9 +103,9 @@ macro_rules! methods {
                 if self.channel.target.protocol == Protocol::Grpc {
                     return Ok(self.grpc().$method(request.clone()).await?.into_inner());
                 }
-                let json = to_json(concat!("lockstep.v1.", stringify!($request)), request);
+                let json = serde_json::to_vec(request).expect("a message has a JSON form");
                 let reply = post(self.channel.clone(), $path, json).await?;
-                from_json(concat!("lockstep.v1.", stringify!($reply)), &reply).map_err(CallError::temporary)
+                serde_json::from_slice(&reply).map_err(CallError::temporary)
             }
         )*}
     };
@@ -125,18 +119,6 @@ methods! {
     acquire(AcquireRequest) -> AcquireResponse, "acquire";
     release(ReleaseRequest) -> ReleaseResponse, "release";
     cancel(CancelRequest) -> CancelResponse, "cancel";
-}
-
-fn to_json(type_name: &str, request: &impl Message) -> Vec<u8> {
-    let descriptor = DESCRIPTORS.get_message_by_name(type_name).expect("the type is defined");
-    let message = DynamicMessage::decode(descriptor, &*request.encode_to_vec()).expect("the types match");
-    serde_json::to_vec(&message).expect("a message has a JSON form")
-}
-
-fn from_json<T: Message + Default>(type_name: &str, json: &[u8]) -> Result<T, StdError> {
-    let descriptor = DESCRIPTORS.get_message_by_name(type_name).expect("the type is defined");
-    let mut input = serde_json::Deserializer::from_slice(json);
-    Ok(DynamicMessage::deserialize(descriptor, &mut input)?.transcode_to()?)
 }
 
 /// Returns the body of a reply. An acquire without a grant has the status 423.
