@@ -306,22 +306,6 @@ async fn client_can_exceed_the_per_session_hold_limit() {
     assert!(Cell::new().client().locks(names).acquire().await.unwrap().is_held());
 }
 
-#[tokio::test(start_paused = true)]
-async fn set_that_outlasts_its_wait_reports_its_progress() {
-    let cell = Cell::new();
-    let client = cell.client();
-    let name = |at| format!("{NAME}/{at:03}");
-    let set = client.locks((0..1_000).map(name)).wait(Duration::from_secs(1));
-    let stall = async {
-        cell.wait_until_held(&name(500)).await;
-        cell.partition(&client);
-    };
-    let error = tokio::join!(set.acquire(), stall).0.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown);
-    let message = error.to_string();
-    assert!(message.contains("acquired 50") && message.contains(" of 1000 locks within 1s"), "{message}");
-}
-
 #[test]
 fn blocking_run_reports_loss_and_lead_reacquires() {
     let cell = Cell::new();

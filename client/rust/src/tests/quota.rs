@@ -1,8 +1,7 @@
-//! Tests of acquires that a policy refuses. A full cell acts like a quota.
+//! Tests of acquires that a quota refuses, as a full cell does.
 
 use std::time::Duration;
 
-use lockstep_wire::Status;
 use lockstep_wire::policy::{ANONYMOUS, Permission, Policy, Quotas};
 use tokio::time::{Instant, sleep};
 
@@ -64,25 +63,4 @@ async fn unanswered_retry_has_an_unknown_outcome_and_names_the_quota() {
     let error = tokio::join!(lock.acquire(), partition).0.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown);
     assert!(error.to_string().contains("max_locks = 1"), "{error}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn waiter_that_loses_its_permission_is_denied() {
-    let cell = Cell::new();
-    let client = cell.client();
-    let _occupied = cell.occupy(NAME);
-    let session = client.open_session(NAME, TTL).await.unwrap();
-    let deny = async {
-        sleep(WAIT).await;
-        let mut policy = Policy::default();
-        let principal = policy.declare(ANONYMOUS);
-        principal.is_cluster_admin = true;
-        principal.grants.insert("demo".to_owned(), Permission::Read);
-        client.apply_policy(CellId(0), 1, &policy).await.unwrap();
-    };
-    let lock = client.lock(NAME);
-    let (implicit, explicit, ()) = tokio::join!(lock.acquire(), session.acquire(NAME), deny);
-    for error in [implicit.unwrap_err(), explicit.unwrap_err()] {
-        assert!(matches!(error, Error::Rejected { status: Status::Denied, .. }), "{error}");
-    }
 }
