@@ -181,6 +181,24 @@ class Worker:
             owners = [assignment.owner_of(key), *map(assignment.owner, range(assignment.count))]
             emit("owners", id, assignment.count, *(owner.value.decode() if owner else "-" for owner in owners))
 
+    async def load(self, id: str, name: str, count: int, seconds: float) -> None:
+        ends_at = time.monotonic() + seconds
+        totals = collections.Counter()
+
+        async def call(lock: lockstep.AsyncLock) -> None:
+            while time.monotonic() < ends_at:
+                try:
+                    await (await lock.acquire()).release()
+                    totals["pairs"] += 1
+                except lockstep.LockstepError as error:
+                    print(error, file=sys.stderr)
+                    totals["errors"] += 1
+                    # An immediate error would otherwise starve the other tasks.
+                    await asyncio.sleep(0)
+
+        await asyncio.gather(*(call(self.client.lock(f"{name}-{i}")) for i in range(count)))
+        emit("loaded", id, totals["pairs"], totals["errors"])
+
     async def stop_task(self, id):
         self.tasks[id].cancel()
         await asyncio.wait([self.tasks[id]])
@@ -266,6 +284,8 @@ class Worker:
                     async with lockstep.AsyncClient() as client:
                         self.closed_holds.append(await client.lock(name).acquire())
                 emit("churned", id)
+            case "load", name, count, ms:
+                await self.load(id, name, int(count), int(ms) / 1000)
             case ("close",):
                 await self.client.aclose()
                 emit("closed", id)

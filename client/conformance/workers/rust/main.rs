@@ -1,5 +1,6 @@
 //! The conformance worker of the Rust client. Each ID is a task, which receives that ID's later commands.
 
+mod load;
 mod partition;
 
 use std::collections::HashMap;
@@ -141,6 +142,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                     client.close().await;
                     println!("{closed}");
                 });
+            }
+            ["load", id, name, count, ms] => {
+                let count: u32 = count.parse()?;
+                let locks = (0..count).map(|index| client.lock(format!("{name}-{index}"))).collect();
+                tasks.spawn(load::run(id.to_owned(), locks, millis(ms)));
             }
             ["leave", id] => pools[id].leave.trigger(),
             ["unblock", id] => pools[id].unblock.trigger(),
