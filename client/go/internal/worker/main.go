@@ -143,6 +143,8 @@ func (t *task) run(command string, arguments []string) {
 		t.report("changed", os.Chdir(arguments[0]))
 	case "churn":
 		t.report("churned", t.churn(arguments[0], number(arguments[1])))
+	case "load":
+		t.load(arguments[0], number(arguments[1]), millis(arguments[2]))
 	case "cancel":
 		if t.release != nil {
 			t.release(context.Background())
