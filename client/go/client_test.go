@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 		log.Fatal(err)
 	}
 	defer server.Close()
-	for _, name := range []string{"TLS_CA", "TLS_CERT", "TLS_KEY", "TOKEN_FILE", "AUTH_TOKEN"} {
+	for _, name := range []string{"TLS_CA", "TLS_CERT", "TLS_KEY", "TOKEN_FILE", "AUTH_TOKEN", "CLUSTER_ID"} {
 		os.Unsetenv("LOCKSTEP_" + name)
 	}
 	os.Setenv("LOCKSTEP_PROXY", server.Proxy)

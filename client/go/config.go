@@ -28,6 +28,9 @@ const defaultProxy = "127.0.0.1:7410"
 // wellFormedToken matches the tokens of "lockstep token create".
 var wellFormedToken = regexp.MustCompile(`^lst_[0-9a-f]{64}$`)
 
+// wellFormedClusterID also matches the id of all zeros, which no cluster has.
+var wellFormedClusterID = regexp.MustCompile(`^[0-9a-fA-F]{32}$`)
+
 // hostName matches the characters of a host's name. url.Parse also allows quotes and other punctuation.
 var hostName = regexp.MustCompile(`^[\w.-]+$`)
 
@@ -41,6 +44,9 @@ type Config struct {
 	// Otherwise it shuffles both, so that a fleet spreads over them. The default is LOCKSTEP_KEEP_PROXY_ORDER, which is
 	// "true" or "false".
 	KeepProxyOrder bool
+	// ClusterID makes proxies of other clusters refuse the client's calls, which then try the next proxy. It has 32
+	// hexadecimal digits, as in "lockstep status --json". The default is LOCKSTEP_CLUSTER_ID.
+	ClusterID string
 	// TTL is how long locks last after the client has crashed or lost contact, from 1 s to 60 s. The default is 10 s.
 	// The cluster frees them after a further tenth of the TTL, but at most 1 s.
 	TTL time.Duration
@@ -108,6 +114,7 @@ func (c Config) withDefaults() (Config, error) {
 	default:
 		return c, fmt.Errorf("LOCKSTEP_KEEP_PROXY_ORDER must be true or false, got %q", value)
 	}
+	c.ClusterID = cmp.Or(c.ClusterID, getenv("LOCKSTEP_CLUSTER_ID"))
 	if c.TLS == nil {
 		c.CAFile = cmp.Or(c.CAFile, getenv("LOCKSTEP_TLS_CA"))
 		c.CertFile = cmp.Or(c.CertFile, getenv("LOCKSTEP_TLS_CERT"))
@@ -154,6 +161,9 @@ func (c Config) validate() error {
 	case strings.ContainsAny(strings.Join(c.Proxies, ""), "@?"):
 		// This precedes the errors that quote an address.
 		return errors.New("a proxy address must have no user name, password or query; use a token or a client certificate")
+	case c.ClusterID != "" && (!wellFormedClusterID.MatchString(c.ClusterID) || strings.Trim(c.ClusterID, "0") == ""):
+		return errors.New("Config.ClusterID or LOCKSTEP_CLUSTER_ID: " +
+			"expected a cluster id of 32 hexadecimal digits, as in `lockstep status --json`")
 	case c.CallTimeout < 0:
 		return fmt.Errorf("CallTimeout must be positive, got %v", c.CallTimeout)
 	case len(c.ClientID) > 128:

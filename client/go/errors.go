@@ -90,7 +90,7 @@ func (e *ServerError) Error() string {
 // Unwrap returns the matching error of this package, such as [ErrDenied], or nil.
 func (e *ServerError) Unwrap() error {
 	switch e.Reason {
-	case "":
+	case "", "WRONG_CLUSTER":
 		return ErrUnavailable
 	case "INVALID":
 		return ErrInvalid

@@ -218,6 +218,9 @@ func (t *transport) exchange(ctx context.Context, connection *pool.Connection, r
 	if isTimedOut {
 		err = pool.ErrSilent
 	}
+	if reasonOf(err) == "WRONG_CLUSTER" {
+		connection.OnMisdirected()
+	}
 	r.onFailure(err)
 	return err
 }
@@ -239,6 +242,9 @@ func (t *transport) newPost(ctx context.Context, base string, r *request) (*http
 		return rewind()
 	}
 	post.Header.Set("Content-Type", "application/json")
+	if t.config.ClusterID != "" {
+		post.Header.Set("Lockstep-Cluster-Id", strings.ToLower(t.config.ClusterID))
+	}
 	if token := t.token(); token != "" {
 		post.Header.Set("Authorization", "Bearer "+token)
 	}

@@ -25,6 +25,9 @@ const streamsMax = 90
 // probeBytesMax has room for a load balancer's error page.
 const probeBytesMax = 64 << 10
 
+// replaceInterval is the shortest time between two retirements of a lane's misdirected connections.
+const replaceInterval = 100 * time.Millisecond
+
 // ErrNotSent means that a connection takes no more requests, and that this one was not executed.
 var ErrNotSent = errors.New("the proxy is closing the connection")
 
@@ -171,6 +174,17 @@ func (c *Connection) OnTimeout(sentAt time.Time) {
 		c.needsSuccessor = true
 	} else {
 		a.probeIdle(sentAt)
+	}
+}
+
+// OnMisdirected records that the connection leads to a proxy that cannot serve this client. Behind a load balancer, a new
+// one may reach another. If none does, a handshake for each retry would be wasted, so a lane paces the replacements.
+func (c *Connection) OnMisdirected() {
+	mu := &c.lane.address.pool.mu
+	mu.Lock()
+	defer mu.Unlock()
+	if time.Since(c.lane.replacedAt) >= replaceInterval && !c.isRetired.Swap(true) {
+		c.lane.replacedAt = time.Now()
 	}
 }
 

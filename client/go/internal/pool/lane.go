@@ -16,6 +16,8 @@ type lane struct {
 
 	dials, dialsMax int
 	dialedAt        time.Time
+	// replacedAt is when the lane last retired a misdirected connection.
+	replacedAt time.Time
 	// dialing is the context that the dials share. It is nil before the first, and after cancelDials.
 	dialing    context.Context
 	endDialing context.CancelFunc
