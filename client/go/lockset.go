@@ -61,6 +61,7 @@ func (c *Client) acquireAll(ctx context.Context, names []string, settings settin
 	for len(set.locks) < len(names) {
 		lock, err := c.acquire(ctx, names[len(set.locks)], settings, c.acquireInSession)
 		if err != nil {
+			err = c.explainTimeout(err, settings, len(set.locks), names)
 			c.abandon(ctx, set, settings)
 			return nil, err
 		}
@@ -77,6 +78,27 @@ func (c *Client) acquireAll(ctx context.Context, names []string, settings settin
 	}
 	return set, nil
 }
+
+// explainTimeout adds a set's progress to the error of its next lock, if the time has run out.
+func (c *Client) explainTimeout(err error, settings settings, acquired int, names []string) error {
+	isTry := settings.wait != nil && *settings.wait <= 0
+	isTimeout := errors.Is(err, ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) || errors.Is(err, ErrBusy) && !isTry
+	if !isTimeout || len(names) == 1 {
+		return err
+	}
+	// The error of a failed attempt, or of a quota, has more than this one cause.
+	if errors.Unwrap(err) == ErrUnavailable && c.transport.replies.isAnswering() {
+		err = annotate("acquire", names[acquired], slowSetError{})
+	}
+	return fmt.Errorf("%w; acquired %d of %d locks in that time", err, acquired, len(names))
+}
+
+// A slowSetError means that a set had too many locks for its timeout. It matches [ErrUnavailable].
+type slowSetError struct{}
+
+func (slowSetError) Error() string { return "timed out" }
+
+func (slowSetError) Unwrap() error { return ErrUnavailable }
 
 // abandon releases an incomplete set, without prolonging the acquire beyond its deadline.
 func (c *Client) abandon(ctx context.Context, s *setState, settings settings) {

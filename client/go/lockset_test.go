@@ -5,7 +5,10 @@ package lockstep_test
 import (
 	"context"
 	"fmt"
+	"regexp"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -177,4 +180,42 @@ func BenchmarkLockSet(b *testing.B) {
 			b.ReportMetric(float64(b.Elapsed().Microseconds())/float64(b.N*count), "µs/lock")
 		})
 	}
+}
+
+func TestSetThatOutlastsItsWaitSaysHowFarItGot(t *testing.T) {
+	client, name := setUp(t)
+	var names []string
+	for i := range 1000 {
+		names = append(names, fmt.Sprintf("%s/%03d", name, i))
+	}
+	acquire := func(onAcquire func(count int32)) error {
+		var count atomic.Int32
+		client := connect(t, gate(t, func(method string) bool {
+			if method == "acquire" {
+				onAcquire(count.Add(1))
+			}
+			return false
+		}).URL)
+		defer client.Close()
+		return errorOf(client.AcquireAll(background, names, lockstep.Wait(time.Second)))
+	}
+
+	err := acquire(func(int32) { time.Sleep(5 * time.Millisecond) })
+	expect(t, err, lockstep.ErrUnavailable)
+	if !regexp.MustCompile(`acquired [1-9]\d* of 1000 locks`).MatchString(err.Error()) || strings.Contains(err.Error(), "unavailable") {
+		t.Errorf("got %v, want the count, and no claim of an outage", err)
+	}
+
+	err = acquire(func(count int32) {
+		if count == 3 {
+			time.Sleep(3 * time.Second)
+		}
+	})
+	expect(t, err, lockstep.ErrUnavailable)
+	expectText(t, err, "the cluster is unavailable; acquired 2 of 1000 locks")
+
+	must(client.Acquire(background, names[1]))
+	err = acquire(func(int32) {})
+	expect(t, err, lockstep.ErrBusy)
+	expectText(t, err, "acquired 1 of 1000 locks")
 }

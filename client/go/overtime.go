@@ -45,7 +45,18 @@ func (r *replyTimes) timeLeft(s settings) time.Duration {
 		return max(overtimeSilenceMax, firstReplyTimeout-*s.wait) - overtime
 	}
 	silence := min(overtime, time.Since(r.latest))
-	return min(overtimeSilenceMax+coldRoundTrips*r.roundTripMin-silence, overtimeMax-overtime)
+	return min(r.silenceMaxLocked()-silence, overtimeMax-overtime)
+}
+
+// isAnswering reports whether the latest reply is too recent for an acquire to give up on the cluster.
+func (r *replyTimes) isAnswering() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return time.Since(r.latest) < r.silenceMaxLocked()
+}
+
+func (r *replyTimes) silenceMaxLocked() time.Duration {
+	return overtimeSilenceMax + coldRoundTrips*r.roundTripMin
 }
 
 // limitAcquire returns a context that ends with ErrUnavailable when a try or a timed wait must give up.
