@@ -184,6 +184,9 @@ func poll(ctx context.Context, call func(context.Context, *request, any) error, 
 		r.reply = claimReply{}
 		err := call(ctx, r, &r.reply)
 		reply := r.reply
+		if err == nil && r.place != nil {
+			r.place.leave()
+		}
 		switch {
 		case err != nil:
 			return nil, err
@@ -191,9 +194,6 @@ func poll(ctx context.Context, call func(context.Context, *request, any) error, 
 			reply.Grant.sentAt = r.sentAt
 			return reply.Grant, nil
 		case reply.Outcome == "OUTCOME_QUEUED":
-			if r.onQueued != nil {
-				r.onQueued()
-			}
 			if !r.isBatched {
 				// A proxy that is shutting down answers at once.
 				sleep(ctx, backoffMin-time.Since(r.sentAt.Monotonic))

@@ -275,7 +275,10 @@ func (b *batcher) endUnsent(route pool.Route, failure error) {
 func (b *batcher) take(batch *request) []*batchedCall {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	slices.SortFunc(b.unsent, func(x, y *batchedCall) int { return cmp.Compare(x.request.id, y.request.id) })
+	// The request ids must increase. Acquires get theirs below.
+	if b.method == methodReleaseBatch {
+		slices.SortFunc(b.unsent, func(x, y *batchedCall) int { return cmp.Compare(x.request.id, y.request.id) })
+	}
 	const start, end = `{"calls":[`, `]}`
 	body := append(make([]byte, 0, min(256*len(b.unsent), batchBytesMax)), start...)
 	now := clock.Now()
@@ -285,7 +288,7 @@ func (b *batcher) take(batch *request) []*batchedCall {
 		if count > 0 {
 			longer = append(longer, ',')
 		}
-		longer = call.request.body.appendTo(longer)
+		longer = call.request.appendTo(longer)
 		// The proxy refuses a call that does not even fit alone, and so its batch.
 		if count > 0 && len(longer)+len(end) > batchBytesMax {
 			break

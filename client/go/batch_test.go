@@ -59,7 +59,7 @@ func TestContendedAcquireJoinsABatchOnlyIfItCannotWaitForTheOthers(t *testing.T)
 			})
 			// While the batcher is collecting, a call that joins stays in its list.
 			joins := func(option Option) bool {
-				go (&claim{session: s}).request(ctx, newSettings([]Option{option}).request("/ls/test/a"))
+				go (&claim{session: s, place: place{window: s.window}}).request(ctx, newSettings([]Option{option}).request("/ls/test/a"))
 				for ctx.Err() == nil {
 					select {
 					case <-arrived:

@@ -17,6 +17,7 @@ var (
 
 type claim struct {
 	session     *session
+	place       place
 	requestID   uint64
 	isExclusive bool
 	lockDelay   time.Duration
@@ -34,12 +35,19 @@ type claim struct {
 
 // acquire makes one acquire, and cancels it unless it returns the lock. It takes over the caller's reservation.
 func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
-	c := &claim{session: s, isExclusive: r.isExclusive, lockDelay: r.lockDelay}
+	c := &claim{session: s, place: place{window: s.window}, isExclusive: r.isExclusive, lockDelay: r.lockDelay}
 	if c.lockDelay != 0 {
 		s.delayedClaims.Add(1)
 	}
 	ctx, cancel := join(ctx, s.ctx)
 	defer cancel()
+	if err := s.window.places.enter(ctx); err != nil {
+		c.forget()
+		if s.err() != nil {
+			return nil, errAcquireAgain
+		}
+		return nil, err
+	}
 	grant, err := c.request(ctx, r)
 	if err == nil {
 		c.lock = newLock(s.client, r.name, grant, c, errMaxHold)
@@ -53,8 +61,10 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 	}
 
 	if !r.needsCancel(err) || reasonOf(err) == "STALE_REQUEST" {
+		c.place.leave()
 		c.forget()
 	} else if s.endIfClosed() {
+		c.place.leave()
 		r.cancelled = s.unclosed.Done() // The close of the session cancels the acquire.
 	} else {
 		cancelled := make(chan struct{})
@@ -70,34 +80,22 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 	return nil, err
 }
 
-// request waits for a place in the window, numbers the claim, and polls for its grant.
+// request polls for the claim's grant. It leaves the claim's place in the window only if it gets a reply.
 func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
 	s := c.session
-	if err := s.window.places.enter(ctx); err != nil {
-		return nil, err
-	}
 	s.mu.Lock()
 	c.changes = s.changes
 	isContended := s.beginPendingLocked(r)
 	s.mu.Unlock()
 	defer s.endPending(r)
-	c.requestID = s.lastRequestID.Add(1)
-	r.body["request_id"] = c.requestID
-	r.id = c.requestID
 	// A contended acquire that can wait is sent alone. In a batch, it would need a second request.
 	if !isContended || !r.isLongPoll {
 		r.batcher = s.acquires
 	}
-	// A batch is always answered, so only a call that is sent alone needs the window to find out that it has arrived.
-	var handOver sync.Once
-	r.onSend = func() { handOver.Do(func() { s.window.onSend(c.requestID) }) }
-	onArrival := func() {
-		handOver.Do(s.window.places.leave)
-		s.window.onArrival(c.requestID)
-	}
-	r.onQueued = onArrival
-	defer onArrival()
-	return poll(ctx, s.call, r)
+	r.place = &c.place
+	grant, err := poll(ctx, s.call, r)
+	c.requestID = r.id
+	return grant, err
 }
 
 // beginPendingLocked counts an acquire, and reports whether it may have to wait for another pending one. Shared acquires
@@ -204,7 +202,6 @@ func (c *claim) sendRelease() error {
 		return nil
 	}
 	r := &request{method: methodRelease, name: c.lock.name, body: fields{"name": c.lock.name, "token": c.lock.token}}
-	r.id = c.requestID
 	r.batcher = c.session.releases
 	err := c.drop(r, &r.reply)
 	isReleased := r.reply.Released != nil && *r.reply.Released
@@ -220,9 +217,11 @@ func (c *claim) sendRelease() error {
 // succeeds, it frees the claim's reservation.
 func (c *claim) drop(r *request, reply any) error {
 	s := c.session
-	r.body["request_id"] = c.requestID
+	r.id = c.requestID
 	for {
 		err := s.callToDrop(r, reply)
+		// Until its cancel arrives, an abandoned acquire may be a skipped request id.
+		c.place.leave()
 		if err == nil {
 			c.forget()
 			return nil

@@ -97,8 +97,10 @@ type request struct {
 	body   fields
 	// encoded replaces body in a batch.
 	encoded []byte
-	// id is the request id of an acquire or of its release, which orders the calls of a batch.
+	// id is the request id of a session's acquire, or of its release or cancel. It is otherwise 0.
 	id uint64
+	// place is nil unless this is a session's acquire.
+	place *place
 	// batcher, if set, makes the first attempt. A batch delivers its result in reply, so the call must decode into that too.
 	batcher *batcher
 	reply   claimReply
@@ -114,10 +116,6 @@ type request struct {
 	isShared bool
 	// isOptional means that the call is retried only through an outage. A proxy or load balancer may not know its method.
 	isOptional bool
-	// onSend, if set, is called before each attempt that is not part of a batch.
-	onSend func()
-	// onQueued, if set, is called for each reply that says that the acquire is in the lock's queue.
-	onQueued func()
 	// onRetry, if set, is called for each failed attempt that will be repeated.
 	onRetry func(error)
 	// quotaDeadline is when a refusal for a quota starts to end the call. By default, it is always retried.
@@ -136,6 +134,18 @@ type request struct {
 	graceLeft time.Duration
 	// cancelled is nil unless a failed acquire is being cancelled, and is closed when that has ended.
 	cancelled <-chan struct{}
+}
+
+// appendTo encodes the request just before a send. An acquire gets its request id only then, so that one that is
+// abandoned earlier skips none.
+func (r *request) appendTo(out []byte) []byte {
+	if r.id == 0 && r.place != nil {
+		r.id = r.place.window.lastRequestID.Add(1)
+	}
+	if r.id != 0 {
+		r.body["request_id"] = r.id
+	}
+	return r.body.appendTo(out)
 }
 
 func (r *request) isSent() bool { return !r.sentAt.Monotonic.IsZero() }
@@ -193,8 +203,8 @@ func (t *transport) exchange(ctx context.Context, connection *pool.Connection, r
 	if err != nil {
 		return err
 	}
-	if r.onSend != nil {
-		r.onSend()
+	if r.place != nil {
+		r.place.onSentAlone()
 	}
 
 	timeout := t.timeout(r)
@@ -228,7 +238,7 @@ func (t *transport) exchange(ctx context.Context, connection *pool.Connection, r
 func (t *transport) newPost(ctx context.Context, base string, r *request) (*http.Request, error) {
 	body := r.encoded
 	if body == nil {
-		body = r.body.appendTo(make([]byte, 0, 256))
+		body = r.appendTo(make([]byte, 0, 256))
 	}
 	post, err := http.NewRequestWithContext(ctx, http.MethodPost, base+"/v1/"+r.method.name, bytes.NewReader(body))
 	if err != nil {

@@ -23,9 +23,8 @@ type session struct {
 	// isPrivate means that the session belongs to one partition worker, whose locks have no lock-delay.
 	isPrivate bool
 	// handle is a secret, and id is public.
-	handle, id    string
-	ttl           time.Duration
-	lastRequestID atomic.Uint64
+	handle, id string
+	ttl        time.Duration
 	// delayedClaims counts the claims with a lock-delay that the cluster may have, whether held, awaited or being dropped.
 	delayedClaims atomic.Int32
 	// window limits the acquires in transit, and drops limits the releases and cancels.
@@ -152,7 +151,7 @@ func (s *session) callToDrop(r *request, reply any) error {
 
 // barrier cancels an unused request id. That goes through the log like an acquire, and changes no lock.
 func (s *session) barrier() {
-	body := fields{"request_id": s.lastRequestID.Add(1)}
+	body := fields{"request_id": s.window.lastRequestID.Add(1)}
 	_ = s.callToDrop(&request{method: methodCancel, name: s.namespace, body: body}, nil)
 }
 

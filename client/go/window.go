@@ -1,15 +1,18 @@
-// The limit on a session's acquires in transit.
+// The limit on a session's acquires in transit, and their request ids.
 
 package lockstep
 
 import (
 	"context"
 	"maps"
+	"slices"
 	"sync"
+	"sync/atomic"
 )
 
-// transitMax is below the 64 skipped request ids after which the cluster rejects a late one.
-const transitMax = 48
+// transitMax is the number of skipped request ids that the cluster remembers. It rejects a late acquire beyond those. One
+// barrier can be in transit too, because the request that skips the others is not skipped itself.
+const transitMax = 64
 
 // A semaphore has an element for each place that is in use.
 type semaphore chan struct{}
@@ -31,48 +34,65 @@ func (s semaphore) leave() { <-s }
 // A queued acquire gets no reply, so it counts as arrived once a later request has been answered. A timer would keep
 // admitting acquires during an overload.
 type window struct {
-	places semaphore
+	places        semaphore
+	lastRequestID atomic.Uint64
 	// barrier makes one round trip to the cluster.
 	barrier func()
 
 	mu sync.Mutex
-	// sent has the request ids that were sent, and still have a place.
-	sent       map[uint64]bool
+	// alone has the places whose acquires were sent outside a batch. A batch is always answered, so it needs no barrier.
+	alone      map[*place]struct{}
 	isFlushing bool
 }
 
+// A place is an acquire's share of a window, until the acquire or its cancel has arrived.
+type place struct {
+	window *window
+	// isLeft changes only under the window's mutex.
+	isLeft atomic.Bool
+}
+
 func newWindow(barrier func()) *window {
-	return &window{places: make(semaphore, transitMax), barrier: barrier, sent: map[uint64]bool{}}
+	return &window{places: make(semaphore, transitMax), barrier: barrier, alone: map[*place]struct{}{}}
 }
 
-// onSend takes over an acquire's place, until its onArrival or a barrier.
-func (w *window) onSend(requestID uint64) {
+// onSentAlone lets a barrier free the place.
+func (p *place) onSentAlone() {
+	w := p.window
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.sent[requestID] = true
-	w.flushIfCrowded()
+	if !p.isLeft.Load() {
+		w.alone[p] = struct{}{}
+		w.flushIfCrowded()
+	}
 }
 
-func (w *window) onArrival(requestID uint64) {
+// leave frees the place, unless it is free already.
+func (p *place) leave() {
+	if p.isLeft.Load() {
+		return
+	}
+	w := p.window
 	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.sent[requestID] {
-		delete(w.sent, requestID)
+	wasLeft := p.isLeft.Swap(true)
+	delete(w.alone, p)
+	w.mu.Unlock()
+	if !wasLeft {
 		w.places.leave()
 	}
 }
 
 func (w *window) flushIfCrowded() {
-	if !w.isFlushing && len(w.sent) >= transitMax/2 {
+	if !w.isFlushing && len(w.alone) >= transitMax/2 {
 		w.isFlushing = true
-		go w.flush(maps.Clone(w.sent))
+		go w.flush(slices.Collect(maps.Keys(w.alone)))
 	}
 }
 
-func (w *window) flush(sent map[uint64]bool) {
+func (w *window) flush(sent []*place) {
 	w.barrier()
-	for requestID := range sent {
-		w.onArrival(requestID)
+	for _, p := range sent {
+		p.leave()
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
