@@ -223,6 +223,10 @@ func (b *batcher) send() {
 		err = errNotProxy
 	}
 	t.batchPause.onResult(err)
+	if err == nil && slices.ContainsFunc(reply.Results, func(result batchResult) bool { return result.Error == nil }) {
+		t.onSuccess()
+		t.replies.onReply(time.Since(batch.sentAt.Monotonic))
+	}
 	for i, call := range calls {
 		call.route = route
 		call.failure = err

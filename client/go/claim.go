@@ -83,8 +83,8 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 // request polls for the claim's grant. It leaves the claim's place in the window only if it gets a reply.
 func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
 	s := c.session
+	c.changes = s.changes.Load()
 	s.mu.Lock()
-	c.changes = s.changes
 	isContended := s.beginPendingLocked(r)
 	s.mu.Unlock()
 	defer s.endPending(r)

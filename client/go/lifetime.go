@@ -31,6 +31,10 @@ type lifetime struct {
 	// confirm asks the cluster, and extends or ends the lifetime. It must be set before the first isConfirmed.
 	confirm func()
 
+	// validUntil is the monotonic deadline, or nil if there is none or the lifetime is ending. Callers read it without the
+	// mutex, which a renewal needs.
+	validUntil atomic.Pointer[time.Time]
+
 	mu       sync.Mutex
 	deadline clock.Instant
 	// timer is nil if there is no deadline.
@@ -62,6 +66,8 @@ func (l *lifetime) endLocked(cause error) {
 	if l.ctx.Err() != nil {
 		return
 	}
+	// A survey that sees the setback must wait for the end.
+	l.validUntil.Store(nil)
 	if l.setbacks != nil && !errors.Is(cause, ErrReleased) && !errors.Is(cause, ErrClosed) {
 		l.setbacks.Add(1)
 	}
@@ -94,6 +100,9 @@ func (l *lifetime) limit(instant clock.Instant) clock.Instant {
 
 // err returns why the lifetime has ended, or nil. It reads the clock, because the timer is late after a pause.
 func (l *lifetime) err() error {
+	if until := l.validUntil.Load(); until != nil && time.Until(*until) > 0 && !isDone(l.ctx.Done()) {
+		return nil
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.errLocked()
@@ -148,6 +157,7 @@ func (l *lifetime) extend(sentAt clock.Instant, v validity) {
 	l.deadline.Wall = deadline.Wall
 	if deadline.Monotonic.After(l.deadline.Monotonic) {
 		l.deadline.Monotonic = deadline.Monotonic
+		l.validUntil.Store(&deadline.Monotonic)
 		if l.timer != nil {
 			l.timer.Stop()
 		}

@@ -51,10 +51,11 @@ type session struct {
 	// blocks counts the locks whose block has not ended. The client's mutex guards it.
 	blocks int
 
-	mu sync.Mutex
 	// changes is the latest change counter. The cluster increments it when it revokes a lock or asks for its release.
-	changes uint64
-	locks   map[uint64]*claim
+	changes atomic.Uint64
+
+	mu    sync.Mutex
+	locks map[uint64]*claim
 	// pending counts the acquires of each name that have no outcome yet.
 	pending map[string]pendingAcquires
 }
@@ -157,13 +158,13 @@ func (s *session) barrier() {
 
 // keepAlive renews the session until it ends or is idle.
 func (s *session) keepAlive() {
-	go s.notifyLocks()
+	go s.followRenewals()
 	// A slow listener can delay this goroutine, but must not delay the news of a loss.
 	context.AfterFunc(s.ctx, s.loseLocks)
 	defer context.AfterFunc(s.client.open, s.onClientClosed)()
 	// The next keep-alive is due when a third of the TTL has been used.
 	for sleep(s.ctx, max(s.remaining()-s.ttl*2/3, s.ttl/20)) {
-		if s.client.endIfIdle(s); s.err() == nil {
+		if s.err() == nil {
 			s.renew()
 		}
 	}
@@ -182,20 +183,19 @@ func (s *session) renew() {
 		return
 	}
 	s.extend(r.sentAt, reply.validity)
-	s.mu.Lock()
-	s.changes = reply.Changes
-	s.mu.Unlock()
+	s.changes.Store(reply.Changes)
 	select {
 	case s.renewed <- struct{}{}:
 	default:
 	}
 }
 
-// notifyLocks has its own goroutine, because reading the locks must not delay a keep-alive.
-func (s *session) notifyLocks() {
+// followRenewals has its own goroutine, because a keep-alive must not wait for a read, or for the mutexes of the callers.
+func (s *session) followRenewals() {
 	for {
 		select {
 		case <-s.renewed:
+			s.client.endIfIdle(s)
 			s.checkLocks()
 		case <-s.ctx.Done():
 			return
@@ -207,8 +207,8 @@ func (s *session) notifyLocks() {
 func (s *session) checkLocks() {
 	// Only locks that were granted before the read is sent can be compared with it.
 	var outdated []*claim
+	changes := s.changes.Load()
 	s.mu.Lock()
-	changes := s.changes
 	for _, claim := range s.locks {
 		if claim.changes != changes {
 			outdated = append(outdated, claim)

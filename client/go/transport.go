@@ -83,7 +83,7 @@ func newTransport(open context.Context, config Config, reporter reporter) (*tran
 // call sends a request until it has a reply, and decodes that unless reply is nil.
 func (t *transport) call(ctx context.Context, r *request, reply any) error {
 	err := t.stream(ctx, r, func(body io.Reader) error { return r.method.decode(body, reply) })
-	if err == nil {
+	if err == nil && !r.isBatched {
 		t.replies.onReply(time.Since(r.sentAt.Monotonic))
 	}
 	return err
@@ -100,8 +100,9 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 			route, err = t.attempt(ctx, r, read)
 		}
 		if err == nil {
-			t.onAuthenticated()
-			t.leaderCheck.flush()
+			if !r.isBatched {
+				t.onSuccess()
+			}
 			r.refusal = nil
 			return nil
 		}
@@ -183,7 +184,9 @@ func backoff(attempt int, limit time.Duration) time.Duration {
 	return delay/2 + rand.N(delay/2)
 }
 
-func (t *transport) onAuthenticated() {
+// onSuccess is called once for a batch, and not by each of its callers, because a keep-alive needs the same mutexes.
+func (t *transport) onSuccess() {
+	t.leaderCheck.flush()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.hasAuthenticated = true

@@ -193,3 +193,18 @@ func TestAcquireThatIsNeverSentSkipsNoRequestID(t *testing.T) {
 		t.Errorf("got the request ids %v, and %d cancels", ids, proxy.count("cancel"))
 	}
 }
+
+func TestRenewalNeedsNoMutexThatEveryAcquireTakes(t *testing.T) {
+	t.Parallel()
+	proxy, client := newStub(t, 3*time.Second)
+	lock, err := client.Acquire(context.Background(), "/ls/test/held")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := lock.claim.session
+	for _, mu := range []*sync.Mutex{&client.mu, &client.holds.mu, &s.mu, &s.window.mu, &s.acquires.mu, &s.releases.mu} {
+		mu.Lock()
+		defer mu.Unlock()
+	}
+	await(t, "the session is renewed repeatedly", func() bool { return proxy.count("keep-alive") >= 3 })
+}
