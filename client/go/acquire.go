@@ -185,7 +185,7 @@ func poll(ctx context.Context, call func(context.Context, *request, any) error, 
 		err := call(ctx, r, &r.reply)
 		reply := r.reply
 		if err == nil && r.place != nil {
-			r.place.leave()
+			r.place.onAnswered()
 		}
 		switch {
 		case err != nil:

@@ -33,7 +33,7 @@ type claim struct {
 	valueVersion atomic.Uint64
 }
 
-// acquire makes one acquire, and cancels it unless it returns the lock. It takes over the caller's reservation.
+// acquire makes one acquire, and cancels it unless it returns the lock. It takes over the caller's reservation and place.
 func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 	c := &claim{session: s, place: place{window: s.window}, isExclusive: r.isExclusive, lockDelay: r.lockDelay}
 	if c.lockDelay != 0 {
@@ -41,13 +41,6 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 	}
 	ctx, cancel := join(ctx, s.ctx)
 	defer cancel()
-	if err := s.window.places.enter(ctx); err != nil {
-		c.forget()
-		if s.err() != nil {
-			return nil, errAcquireAgain
-		}
-		return nil, err
-	}
 	grant, err := c.request(ctx, r)
 	if err == nil {
 		c.lock = newLock(s.client, r.name, grant, c, errMaxHold)
@@ -60,6 +53,8 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 		return c.lock, nil
 	}
 
+	// The end of this claim can close a draining session, which must not replace its error.
+	result := s.explain(err)
 	if !r.needsCancel(err) || reasonOf(err) == "STALE_REQUEST" {
 		c.place.leave()
 		c.forget()
@@ -74,10 +69,15 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 			_ = c.drop(&request{method: methodCancel, name: r.name, body: fields{}}, nil)
 		})
 	}
+	return nil, result
+}
+
+// explain returns the error for an acquire that has failed with err, possibly because the session has ended.
+func (s *session) explain(err error) error {
 	if s.err() != nil {
-		return nil, errAcquireAgain
+		return errAcquireAgain
 	}
-	return nil, err
+	return err
 }
 
 // request polls for the claim's grant. It leaves the claim's place in the window only if it gets a reply.

@@ -43,6 +43,8 @@ type Client struct {
 
 	mu         sync.Mutex
 	namespaces map[string]*namespace
+	// extrasPausedUntil is when the client may open extra sessions again, after a refusal.
+	extrasPausedUntil time.Time
 	// tasks counts the acquires, sessions and releases of leases that Close waits for. Only enter may raise it from zero.
 	tasks sync.WaitGroup
 	// blocks counts the running blocks. Only beginBlock may raise it.

@@ -54,3 +54,16 @@ func (l *Lock) RenewSession() { l.claim.session.renew() }
 
 // EndSession ends the lock's session, as a reply of the cluster would.
 func (l *Lock) EndSession() { l.claim.session.end(errSessionEnded) }
+
+// ReservationCount returns the number of claims, places in windows, and callers that wait for a place.
+func (c *Client) ReservationCount() (count int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, n := range c.namespaces {
+		count += n.queue.Len()
+		for _, s := range n.sessions {
+			count += s.claims + len(s.window.places)
+		}
+	}
+	return count
+}

@@ -103,7 +103,9 @@ func (m *membership) run(ctx context.Context) error {
 func (m *membership) acquire(ctx context.Context, suffix string, onRetry func(error), options ...Option) (*Lock, error) {
 	once := func(ctx context.Context, _ string, r *request) (*Lock, error) {
 		r.onRetry = onRetry
-		m.client.reserveIn(m.session)
+		if err := m.client.reserveIn(ctx, m.session); err != nil {
+			return nil, err
+		}
 		return m.session.acquire(ctx, r)
 	}
 	return m.client.acquire(ctx, m.name+suffix, newSettings(options), once)

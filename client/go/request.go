@@ -118,6 +118,8 @@ type request struct {
 	isOptional bool
 	// onRetry, if set, is called for each failed attempt that will be repeated.
 	onRetry func(error)
+	// onRefused, if set, is called for each refusal for a quota.
+	onRefused func()
 	// quotaDeadline is when a refusal for a quota starts to end the call. By default, it is always retried.
 	quotaDeadline waitUntil
 
@@ -174,6 +176,9 @@ func (t *transport) timeout(r *request) time.Duration {
 func (r *request) onFailure(err error) {
 	if err == pool.ErrSilent {
 		r.timeouts++
+	}
+	if isOverQuota(err) && r.onRefused != nil {
+		r.onRefused()
 	}
 	if reason := reasonOf(err); reason == "OUTCOME_UNKNOWN" || reason == "" && !errors.Is(err, pool.ErrNotSent) {
 		r.mayHaveExecuted = true

@@ -45,9 +45,14 @@ type session struct {
 	// hasEndedFirst means that the session ended before the client was closed.
 	hasEndedFirst atomic.Bool
 
-	// claims counts the holds, waits, and unconfirmed releases and cancels. The client's mutex guards it and usedAt.
+	// claims counts the holds, waits, and unconfirmed releases and cancels. The client's mutex guards it and the next fields.
 	claims int
+	// usedAt is when claims last fell to 0.
 	usedAt time.Time
+	// isExtra means that the session only widens its namespace's window. It took its latest acquire at admittedAt, and takes
+	// no more if isDraining.
+	isExtra, isDraining bool
+	admittedAt          time.Time
 	// blocks counts the locks whose block has not ended. The client's mutex guards it.
 	blocks int
 
@@ -74,6 +79,7 @@ func (c *Client) openSession(ctx context.Context, r *request) (*session, error) 
 	}
 	r.method = methodOpenSession
 	r.body = fields{"namespace": r.name, "client_id": c.id, "ttl_ms": toMillis(c.ttl)}
+	r.onRefused = c.onSessionRefused
 	if err := c.transport.call(ctx, r, &reply); err != nil {
 		return nil, err
 	}

@@ -38,6 +38,8 @@ type window struct {
 	lastRequestID atomic.Uint64
 	// barrier makes one round trip to the cluster.
 	barrier func()
+	// onRoom is called after a place has been freed.
+	onRoom func(isAnswered bool)
 
 	mu sync.Mutex
 	// alone has the places whose acquires were sent outside a batch. A batch is always answered, so it needs no barrier.
@@ -53,8 +55,10 @@ type place struct {
 }
 
 func newWindow(barrier func()) *window {
-	return &window{places: make(semaphore, transitMax), barrier: barrier, alone: map[*place]struct{}{}}
+	return &window{places: make(semaphore, transitMax), barrier: barrier, onRoom: func(bool) {}, alone: map[*place]struct{}{}}
 }
+
+func (w *window) hasRoom() bool { return len(w.places) < transitMax }
 
 // onSentAlone lets a barrier free the place.
 func (p *place) onSentAlone() {
@@ -67,8 +71,13 @@ func (p *place) onSentAlone() {
 	}
 }
 
-// leave frees the place, unless it is free already.
-func (p *place) leave() {
+// onAnswered frees the place of an acquire that has its outcome, or is queued.
+func (p *place) onAnswered() { p.free(true) }
+
+// leave frees the place for any other reason. Only the first of these calls has an effect.
+func (p *place) leave() { p.free(false) }
+
+func (p *place) free(isAnswered bool) {
 	if p.isLeft.Load() {
 		return
 	}
@@ -79,6 +88,7 @@ func (p *place) leave() {
 	w.mu.Unlock()
 	if !wasLeft {
 		w.places.leave()
+		w.onRoom(isAnswered)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net/http"
 	"net/http/httptest"
 	"path"
@@ -24,16 +25,21 @@ type stubCall struct {
 	Calls     []stubCall
 }
 
-// A stub grants every acquire, and records the calls. Its sessions are numbered from "1".
+// A stub is a proxy without locks, which records the calls. Its sessions are numbered from "1".
 type stub struct {
 	mu sync.Mutex
 	// paused has the methods that get no reply yet. A batch counts as its calls.
 	paused map[string]bool
 	calls  map[string][]stubCall
+	// outcome is that of each acquire, after acquireDelay.
+	outcome      string
+	acquireDelay time.Duration
+	// isFull makes a quota refuse new sessions.
+	isFull bool
 }
 
 func newStub(t *testing.T, ttl time.Duration) (*stub, *Client) {
-	s := &stub{paused: map[string]bool{}, calls: map[string][]stubCall{}}
+	s := &stub{paused: map[string]bool{}, calls: map[string][]stubCall{}, outcome: "OUTCOME_GRANTED"}
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.serve(w, r, ttl) }))
 	t.Cleanup(proxy.Close)
 	quiet := slog.New(slog.NewTextHandler(io.Discard, nil))
@@ -63,11 +69,19 @@ func (s *stub) serve(w http.ResponseWriter, r *http.Request, ttl time.Duration) 
 		time.Sleep(5 * time.Millisecond)
 		s.mu.Lock()
 	}
+	outcome, acquireDelay, isFull := s.outcome, s.acquireDelay, s.isFull
 	s.mu.Unlock()
 
+	if method == "open-session" && isFull {
+		http.Error(w, `{"status":429,"reason":"QUOTA_EXCEEDED"}`, http.StatusTooManyRequests)
+		return
+	}
+	if method == "acquire" {
+		time.Sleep(acquireDelay)
+	}
 	var reply any = map[string]any{
 		"session": fmt.Sprint(count), "session_id": fmt.Sprint(count), "ttl_ms": ttl.Milliseconds(), "valid_ms": ttl.Milliseconds(),
-		"outcome": "OUTCOME_GRANTED", "grant": struct{}{}, "released": true,
+		"outcome": outcome, "grant": struct{}{}, "released": true,
 	}
 	if body.Calls != nil {
 		reply = map[string]any{"results": slices.Repeat([]any{map[string]any{"reply": reply}}, len(calls))}
@@ -75,14 +89,26 @@ func (s *stub) serve(w http.ResponseWriter, r *http.Request, ttl time.Duration) 
 	_ = json.NewEncoder(w).Encode(reply)
 }
 
+func (s *stub) update(change func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	change()
+}
+
 func (s *stub) pause(method string) (resume func()) {
-	set := func(isPaused bool) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.paused[method] = isPaused
+	s.update(func() { s.paused[method] = true })
+	return func() { s.update(func() { s.paused[method] = false }) }
+}
+
+// sessions returns the distinct sessions of a method's calls, in ascending order.
+func (s *stub) sessions(method string) []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	distinct := map[string]bool{}
+	for _, call := range s.calls[method] {
+		distinct[call.Session] = true
 	}
-	set(true)
-	return func() { set(false) }
+	return slices.Sorted(maps.Keys(distinct))
 }
 
 // ids returns the distinct request ids of a method's calls, in ascending order.
@@ -138,6 +164,9 @@ func TestWindowAdmits64Acquires(t *testing.T) {
 	time.Sleep(500 * time.Millisecond)
 	if count := len(proxy.ids("acquire")); count != 64 {
 		t.Errorf("%d acquires are in transit", count)
+	}
+	if count := proxy.count("open-session"); count != 1 {
+		t.Errorf("opened %d sessions while no acquire was answered", count)
 	}
 	resume()
 	if err := wait(); err != nil {
