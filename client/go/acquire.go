@@ -60,7 +60,8 @@ func (c *Client) Do(ctx context.Context, name string, work func(context.Context,
 
 // A guard is a Lock or a LockSet.
 type guard interface {
-	Context() context.Context
+	// bind is [join] with the guard's context.
+	bind(context.Context) (context.Context, context.CancelFunc)
 	Release(context.Context) error
 }
 
@@ -76,7 +77,7 @@ func run[G guard](ctx context.Context, held G, work func(context.Context, G) err
 		}
 	}
 	defer client.endBlock(release, locks...)
-	ctx, cancel := join(ctx, held.Context())
+	ctx, cancel := held.bind(ctx)
 	defer cancel()
 	return work(ctx, held)
 }

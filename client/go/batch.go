@@ -216,6 +216,7 @@ func (b *batcher) send() {
 	var reply struct {
 		Results []batchResult `json:"results"`
 	}
+	reply.Results = make([]batchResult, 0, len(calls))
 	err = t.exchange(t.open, connection, route, batch, func(body io.Reader) error { return b.method.decode(body, &reply) })
 	b.onAnswered(batch)
 	isMissing := func(result batchResult) bool { return result.Reply == nil && result.Error == nil }

@@ -35,7 +35,7 @@ type claim struct {
 
 // acquire makes one acquire, and cancels it unless it returns the lock. It takes over the caller's reservation and place.
 func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
-	c := &claim{session: s, place: place{window: s.window}, isExclusive: r.isExclusive, lockDelay: r.lockDelay}
+	c := &claim{session: s, place: place{window: s.window}, isExclusive: r.mode == "MODE_EXCLUSIVE", lockDelay: r.lockDelay}
 	if c.lockDelay != 0 {
 		s.delayedClaims.Add(1)
 	}
@@ -66,7 +66,7 @@ func (s *session) acquire(ctx context.Context, r *request) (*Lock, error) {
 		r.cancelled = cancelled
 		s.client.spawn(func() {
 			defer close(cancelled)
-			_ = c.drop(&request{method: methodCancel, name: r.name, body: fields{}}, nil)
+			_ = c.drop(&request{method: methodCancel, name: r.name}, nil)
 		})
 	}
 	return nil, result
@@ -103,7 +103,7 @@ func (c *claim) request(ctx context.Context, r *request) (*grant, error) {
 func (s *session) beginPendingLocked(r *request) (isContended bool) {
 	pending := s.pending[r.name]
 	pending.total++
-	if r.isShared {
+	if r.mode == "MODE_SHARED" {
 		pending.shared++
 	}
 	s.pending[r.name] = pending
@@ -115,7 +115,7 @@ func (s *session) endPending(r *request) {
 	defer s.mu.Unlock()
 	pending := s.pending[r.name]
 	pending.total--
-	if r.isShared {
+	if r.mode == "MODE_SHARED" {
 		pending.shared--
 	}
 	if pending.total == 0 {
@@ -201,7 +201,7 @@ func (c *claim) sendRelease() error {
 	if !c.remove() {
 		return nil
 	}
-	r := &request{method: methodRelease, name: c.lock.name, body: fields{"name": c.lock.name, "token": c.lock.token}}
+	r := &request{method: methodRelease, name: c.lock.name, token: c.lock.token}
 	r.batcher = c.session.releases
 	err := c.drop(r, &r.reply)
 	isReleased := r.reply.Released != nil && *r.reply.Released

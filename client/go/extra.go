@@ -75,7 +75,7 @@ func (c *Client) openExtra(n *namespace) {
 	// A close of the client waits for the reply, so that it can close this session too.
 	ctx, cancel := context.WithTimeout(c.cleanup, c.callTimeout)
 	defer cancel()
-	s, err := c.openSession(ctx, &request{name: n.name, quotaDeadline: waitUntil(time.Now())})
+	s, err := c.openSession(ctx, &request{name: n.name, waitUntil: waitUntil(time.Now())})
 
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -48,9 +48,9 @@ func (c *Client) acquireLease(ctx context.Context, r *request, ttl time.Duration
 	}
 	key := hex.EncodeToString(secret[:])
 	r.method = methodAcquireLease
-	r.body["key"] = key
-	r.body["ttl_ms"] = toMillis(ttl)
-	r.body["owner"] = c.id
+	r.set("key", key)
+	r.set("ttl_ms", toMillis(ttl))
+	r.set("owner", c.id)
 
 	var lease *Lease
 	grant, err := poll(ctx, c.transport.call, r)

@@ -44,10 +44,14 @@ type lifetime struct {
 	setbacks *atomic.Uint64
 	// onEnd, if set, is called with the mutex, before the end is visible.
 	onEnd func(cause error)
+	// followers are called with the mutex, once the end is visible. The array has room for those of a lock in Do.
+	followers      []func(cause error)
+	followersArray [2]func(cause error)
 }
 
 func newLifetime(parent context.Context, expired error) *lifetime {
 	l := &lifetime{expired: expired}
+	l.followers = l.followersArray[:0]
 	l.ctx, l.cancel = context.WithCancelCause(parent)
 	return l
 }
@@ -75,6 +79,21 @@ func (l *lifetime) endLocked(cause error) {
 		l.onEnd(cause)
 	}
 	l.cancel(cause)
+	for _, follower := range l.followers {
+		follower(cause)
+	}
+}
+
+// follow is a cheaper [context.AfterFunc] for the lifetime of a lock, whose context has no parent. The follower must not
+// block.
+func (l *lifetime) follow(follower func(cause error)) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if cause := context.Cause(l.ctx); cause != nil {
+		follower(cause)
+	} else {
+		l.followers = append(l.followers, follower)
+	}
 }
 
 // reportTo sets setbacks and onEnd. It calls onEnd at once if the lifetime has ended.

@@ -39,8 +39,8 @@ type lockState struct {
 	releaseRequested context.Context
 	requestRelease   context.CancelFunc
 
-	// takeReport returns true if it has stopped reportEnd from running in the background.
-	takeReport func() bool
+	// isReportTaken is set by the one goroutine that then calls reportEnd.
+	isReportTaken atomic.Bool
 	// sendRelease returns errHoldEnded if it reveals a loss.
 	sendRelease func() error
 	releaseOnce sync.Once
@@ -191,6 +191,12 @@ func (l *Lock) Err() error {
 // Context returns a context that ends when the lock is lost or released, with [Lock.Err] as its cause.
 func (l *Lock) Context() context.Context { return l.life.ctx }
 
+func (l *Lock) bind(ctx context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	l.life.follow(cancel)
+	return ctx, func() { cancel(nil) }
+}
+
 // ReleaseRequested returns a channel that is closed when the holder is asked to release, by "lockstep revoke" or because
 // its namespace is being moved. The lock stays held. A lease learns of the request when it is renewed.
 func (l *Lock) ReleaseRequested() <-chan struct{} { return l.releaseRequested.Done() }
@@ -236,7 +242,7 @@ func (l *Lock) Release(ctx context.Context) error {
 func (l *Lock) startRelease() {
 	mustReport := false
 	l.releaseOnce.Do(func() {
-		mustReport = l.takeReport()
+		mustReport = !l.isReportTaken.Swap(true)
 		l.markReleased()
 		if l.claim == nil || !l.claim.releaseKept(l.finishRelease) {
 			l.giveUp(l.finishRelease)
@@ -309,14 +315,17 @@ func (c *Client) reportAcquire(name string, startedAt time.Time, lock *Lock, err
 	if lock.claim == nil || !lock.claim.session.isPrivate {
 		c.holds.add(lock)
 	}
-	held := lock.Context()
+	report := func(error) {
+		if !lock.isReportTaken.Swap(true) {
+			go lock.reportEnd()
+		}
+	}
+	lock.life.follow(report)
 	if lock.claim == nil {
 		// A lease outlives its client, but its reports do not.
-		var cancel context.CancelFunc
-		held, cancel = join(held, c.open)
-		context.AfterFunc(held, cancel)
+		stop := context.AfterFunc(c.open, func() { report(nil) })
+		lock.life.follow(func(error) { stop() })
 	}
-	lock.takeReport = context.AfterFunc(held, lock.reportEnd)
 }
 
 func (l *Lock) reportEnd() {

@@ -129,6 +129,10 @@ func (s *LockSet) Err() error { return s.state.err() }
 // Context returns a context that ends when any lock is lost or released, with [LockSet.Err] as its cause.
 func (s *LockSet) Context() context.Context { return s.state.ctx }
 
+func (s *LockSet) bind(ctx context.Context) (context.Context, context.CancelFunc) {
+	return join(ctx, s.state.ctx)
+}
+
 // Release calls [Lock.Release] for all locks at once, and joins the errors.
 func (s *LockSet) Release(ctx context.Context) error {
 	s.Err() // A loss takes precedence over the release.

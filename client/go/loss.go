@@ -59,7 +59,7 @@ func (s *session) keepForBlocks() {
 	})
 	defer warning.Stop()
 	for s.keeping.Err() == nil && len(s.keptNames()) > 0 {
-		err := s.call(s.keeping, &request{method: methodKeepAlive, name: s.namespace, body: fields{}}, nil)
+		err := s.call(s.keeping, &request{method: methodKeepAlive, name: s.namespace}, nil)
 		if endsSession(err) {
 			return
 		}

@@ -184,7 +184,7 @@ func (c *Client) addSession(ctx context.Context, n *namespace) error {
 		n.failure = failure
 	}
 	// Each acquire retries a quota for its own wait, so that a try never queues behind a longer one.
-	s, err := c.openSession(ctx, &request{name: n.name, onRetry: onRetry, quotaDeadline: waitUntil(time.Now())})
+	s, err := c.openSession(ctx, &request{name: n.name, onRetry: onRetry, waitUntil: waitUntil(time.Now())})
 
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -110,30 +110,28 @@ func checkValue(value string) error {
 
 // request returns an acquire with the fields that locks and leases have in common.
 func (s settings) request(name string) *request {
-	body := fields{"name": name, "mode": s.mode, "wait_ms": s.waitUntil}
+	r := &request{
+		method:     methodAcquire,
+		name:       name,
+		mode:       s.mode,
+		isLongPoll: s.waitUntil.remaining() > 0,
+		lockDelay:  s.lockDelay,
+		waitUntil:  s.waitUntil,
+	}
 	if s.mode == "MODE_SEMAPHORE" {
-		body["permits"] = s.permits
+		r.set("permits", s.permits)
 	}
 	if s.value != "" {
-		body["value"] = []byte(s.value)
+		r.set("value", []byte(s.value))
 	}
 	if s.lockDelay != 0 || s.maxHold != 0 || s.minHold != 0 {
-		body["options"] = fields{
+		r.set("options", fields{
 			"lock_delay_ms": toMillis(s.lockDelay),
 			"max_hold_ms":   toMillis(s.maxHold),
 			"min_hold_ms":   toMillis(s.minHold),
-		}
+		})
 	}
-	return &request{
-		method:        methodAcquire,
-		name:          name,
-		body:          body,
-		isLongPoll:    s.waitUntil.remaining() > 0,
-		lockDelay:     s.lockDelay,
-		isExclusive:   s.mode == "MODE_EXCLUSIVE",
-		isShared:      s.mode == "MODE_SHARED",
-		quotaDeadline: s.waitUntil,
-	}
+	return r
 }
 
 // waitUntil is the end of a wait, or zero for none. It is encoded as the time left, so a retry never prolongs it.

@@ -10,7 +10,6 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"strconv"
 	"strings"
 	"time"
 
@@ -58,43 +57,15 @@ var (
 	methodWatch         = method{name: "watch", priority: pool.Ordinary}
 )
 
-// fields is the JSON body of a request.
-type fields map[string]any
-
-// appendTo is like json.Marshal, but needs no reflection for the values of the frequent calls.
-func (f fields) appendTo(out []byte) []byte {
-	out = append(out, '{')
-	start := len(out)
-	for name, value := range f {
-		if len(out) > start {
-			out = append(out, ',')
-		}
-		out = append(appendQuoted(out, name), ':')
-		if number, isNumber := value.(uint64); isNumber {
-			out = strconv.AppendUint(out, number, 10)
-		} else if text, isText := value.(string); isText && !strings.ContainsFunc(text, needsEscape) {
-			out = appendQuoted(out, text)
-		} else if wait, isWait := value.(waitUntil); isWait {
-			out = strconv.AppendInt(out, toMillis(wait.remaining()), 10)
-		} else {
-			// The other values are integers, booleans, strings, bytes and maps of those, which cannot fail.
-			encoded, _ := json.Marshal(value)
-			out = append(out, encoded...)
-		}
-	}
-	return append(out, '}')
-}
-
-func needsEscape(r rune) bool { return r < ' ' || r > '~' || r == '"' || r == '\\' }
-
-func appendQuoted(out []byte, text string) []byte {
-	return append(append(append(out, '"'), text...), '"')
-}
-
 // A request is one call, with the history of its attempts.
 type request struct {
 	method method
 	body   fields
+	// session is the handle of the call's session, if it has one.
+	session string
+	// mode is empty unless this is an acquire, and token is that of a release.
+	mode  string
+	token uint64
 	// encoded replaces body in a batch.
 	encoded []byte
 	// id is the request id of a session's acquire, or of its release or cancel. It is otherwise 0.
@@ -110,18 +81,14 @@ type request struct {
 	isLongPoll bool
 	// lockDelay is that of an acquire.
 	lockDelay time.Duration
-	// isExclusive means that this is an acquire of an exclusive lock.
-	isExclusive bool
-	// isShared means that this is an acquire of a reader lock.
-	isShared bool
 	// isOptional means that the call is retried only through an outage. A proxy or load balancer may not know its method.
 	isOptional bool
 	// onRetry, if set, is called for each failed attempt that will be repeated.
 	onRetry func(error)
 	// onRefused, if set, is called for each refusal for a quota.
 	onRefused func()
-	// quotaDeadline is when a refusal for a quota starts to end the call. By default, it is always retried.
-	quotaDeadline waitUntil
+	// waitUntil ends an acquire's wait, and any call's retries of a refusal for a quota. By default, those never end.
+	waitUntil waitUntil
 
 	// sentAt is the time just before the last attempt, from which its reply's validity counts.
 	sentAt clock.Instant
@@ -136,18 +103,6 @@ type request struct {
 	graceLeft time.Duration
 	// cancelled is nil unless a failed acquire is being cancelled, and is closed when that has ended.
 	cancelled <-chan struct{}
-}
-
-// appendTo encodes the request just before a send. An acquire gets its request id only then, so that one that is
-// abandoned earlier skips none.
-func (r *request) appendTo(out []byte) []byte {
-	if r.id == 0 && r.place != nil {
-		r.id = r.place.window.lastRequestID.Add(1)
-	}
-	if r.id != 0 {
-		r.body["request_id"] = r.id
-	}
-	return r.body.appendTo(out)
 }
 
 func (r *request) isSent() bool { return !r.sentAt.Monotonic.IsZero() }

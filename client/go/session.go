@@ -139,7 +139,7 @@ func (c *Client) openPrivateSession(ctx context.Context, namespace string) (*ses
 
 // call sends a request of this session, and ends the session if the cluster has.
 func (s *session) call(ctx context.Context, r *request, reply any) error {
-	r.body["session"] = s.handle
+	r.session = s.handle
 	err := s.client.transport.call(ctx, r, reply)
 	if endsSession(err) {
 		s.end(errSessionEnded)
@@ -158,8 +158,7 @@ func (s *session) callToDrop(r *request, reply any) error {
 
 // barrier cancels an unused request id. That goes through the log like an acquire, and changes no lock.
 func (s *session) barrier() {
-	body := fields{"request_id": s.window.lastRequestID.Add(1)}
-	_ = s.callToDrop(&request{method: methodCancel, name: s.namespace, body: body}, nil)
+	_ = s.callToDrop(&request{method: methodCancel, name: s.namespace, id: s.window.lastRequestID.Add(1)}, nil)
 }
 
 // keepAlive renews the session until it ends or is idle.
@@ -181,7 +180,7 @@ func (s *session) renew() {
 		validity
 		Changes uint64 `json:"change_counter,string"`
 	}
-	r := &request{method: methodKeepAlive, name: s.namespace, body: fields{}}
+	r := &request{method: methodKeepAlive, name: s.namespace}
 	if err := s.call(s.ctx, r, &reply); err != nil {
 		if s.err() == nil {
 			s.client.transport.onRetry(s.ctx, r, err)
@@ -255,7 +254,7 @@ func (s *session) readClaims(ctx context.Context) ([]claimState, error) {
 	var reply struct {
 		Claims []claimState `json:"claims"`
 	}
-	err := s.call(ctx, &request{method: methodGetSession, name: s.namespace, body: fields{}}, &reply)
+	err := s.call(ctx, &request{method: methodGetSession, name: s.namespace}, &reply)
 	return reply.Claims, err
 }
 
@@ -290,12 +289,12 @@ func (s *session) close() {
 		s.expire(ctx)
 	}
 	// After a failure, the session expires instead.
-	_ = s.call(ctx, &request{method: methodCloseSession, name: s.namespace, body: fields{}}, nil)
+	_ = s.call(ctx, &request{method: methodCloseSession, name: s.namespace}, nil)
 }
 
 // expire has the cluster record the session's locks as expired, and not as closed.
 func (s *session) expire(ctx context.Context) {
-	_ = s.call(ctx, &request{method: methodExpireSession, name: s.namespace, body: fields{}, isOptional: true}, nil)
+	_ = s.call(ctx, &request{method: methodExpireSession, name: s.namespace, isOptional: true}, nil)
 }
 
 func (s *session) listClaims() []*claim {

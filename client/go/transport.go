@@ -130,7 +130,7 @@ func (t *transport) stream(ctx context.Context, r *request, read func(io.Reader)
 				return err
 			}
 		case !isResponse:
-		case isOverQuota(err) && r.quotaDeadline.remaining() == 0:
+		case isOverQuota(err) && r.waitUntil.remaining() == 0:
 			return err
 		case errors.Is(err, ErrUnavailable):
 			delay = max(delay, millis(response.RetryAfterMS))
