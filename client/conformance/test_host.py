@@ -8,11 +8,11 @@ import resource
 import secrets
 import subprocess
 import time
-from pathlib import Path
 
 import pytest
 
 from application import TTL
+from cgroups import limited
 from cluster import BALANCER_NAME, HOST, NODES, PROXY_NAME, wait_until
 from driver import NATIVE, libraries, only
 from network import Relay
@@ -55,21 +55,9 @@ def test_blocked_stderr_delays_nothing(cluster, start, name, full_pipe):
     assert worker.process.wait(10) == 0
 
 
-@contextlib.contextmanager
 def without_threads(process):
     """Makes the creation of threads fail for a block."""
-    root = Path("/sys/fs/cgroup/pids" if os.path.isdir("/sys/fs/cgroup/pids") else "/sys/fs/cgroup")
-    group = root / f"lockstep-test-{secrets.token_hex(6)}"
-    group.mkdir()
-    try:
-        (group / "cgroup.procs").write_text(str(process.pid))
-        (group / "pids.max").write_text("0")
-        yield
-    finally:
-        for pid in (group / "cgroup.procs").read_text().split():
-            with contextlib.suppress(ProcessLookupError):
-                (root / "cgroup.procs").write_text(pid)
-        group.rmdir()
+    return limited(process, "pids.max", 0)
 
 
 @contextlib.contextmanager
