@@ -123,3 +123,8 @@ def test_encrypted_key_is_refused_wherever_it_is_used(deployment: Deployment, ru
 def test_bundle_without_a_line_break_is_named(deployment: Deployment, run: Run, tmp_path: Path) -> None:
     (tmp_path / "bundle").write_text(deployment.ca.read_text().strip() * 2)
     finish(run("true", TLS_CA=tmp_path / "bundle"), 77, "lacks a line break")
+
+
+def test_malformed_cluster_id_is_refused(run: Run) -> None:
+    for text in ("production", "0" * 32, "7" * 33, "7" * 31 + "g", "7" * 32 + "\nx-other: header"):
+        assert finish(run("echo ran", CLUSTER_ID=text), 2, "LOCKSTEP_CLUSTER_ID: expected a cluster id") == ""
