@@ -104,12 +104,28 @@ class Cluster:
 
     def create(self, grace="0s", settings=""):
         """`settings` are more lines for each node's configuration."""
-        for deny_list in ("denied", "denied-by-proxies"):
-            (self.directory / deny_list).touch()
         self.run("cert ca test")
         self.run("cert ca other --dir other")
         for name in ("ops", "app", "edge"):
             self.issue(name)
+        self.run("token create unknown.token")
+        (self.directory / "policy.toml").write_text(f"""
+            principals."cert:app" = {{}}
+            principals."token:app".tokens = ["{self.run("token create app.token")}"]
+            principals."token:reader".tokens = ["{self.run("token create reader.token")}"]
+            namespaces."*" = {{ lock = ["cert:app", "token:app"], read = ["token:reader"] }}
+        """)
+        self._bootstrap(grace, settings)
+
+    def create_like(self, original: "Cluster") -> None:
+        """Creates a cluster with the CA and policy of another, so that only its id tells it apart."""
+        shutil.copytree(original.directory / "certs", self.directory / "certs", ignore=shutil.ignore_patterns("node*"))
+        shutil.copy(original.directory / "policy.toml", self.directory)
+        self._bootstrap("0s", "")
+
+    def _bootstrap(self, grace: str, settings: str) -> None:
+        for deny_list in ("denied", "denied-by-proxies"):
+            (self.directory / deny_list).touch()
         # Only a restore sets the epoch, so start from the backup of an empty cluster.
         with self.development_server() as operate:
             operate("snapshot save empty.backup")
@@ -120,13 +136,6 @@ class Cluster:
         for node in self.nodes:
             self._configure(node, settings)
         self.restore(f"empty.backup --epoch {EPOCH} --grace {grace}")
-        self.run("token create unknown.token")
-        (self.directory / "policy.toml").write_text(f"""
-            principals."cert:app" = {{}}
-            principals."token:app".tokens = ["{self.run("token create app.token")}"]
-            principals."token:reader".tokens = ["{self.run("token create reader.token")}"]
-            namespaces."*" = {{ lock = ["cert:app", "token:app"], read = ["token:reader"] }}
-        """)
         self._start(self.nodes)
         self.operate("policy apply policy.toml")
         self._start(PROXIES)
@@ -362,6 +371,9 @@ class Cluster:
         sockets = subprocess.check_output(["ss", "-Htnp", "state", "established"], text=True).splitlines()
         peers = {line.split()[3] for line in sockets if f"pid={process.pid}," in line}
         return [node for node in self.nodes if self.addresses[node] in peers]
+
+    def id(self) -> str:
+        return json.loads(self.operate("status --json"))["cluster"]
 
     def holders(self, name):
         return json.loads(self.operate(f"get {name} --all --json"))["holders"]

@@ -28,6 +28,7 @@ MEMORY_LIMIT = ["prlimit", f"--data={1 << 30}", "--core=0"]
 
 TOO_LARGE = "larger than 4 MiB"
 BAD_ADDRESS = "(?i)host:port"
+BAD_CLUSTER_ID = "32 hexadecimal digits"
 CERTIFICATE = {"TLS_CERT": "certs/app.crt", "TLS_KEY": "certs/app.key"}
 # In a certificate's path, curl takes a colon for the start of a password, and a backslash for an escape.
 ODD_PATH = r"forms/12:00\:a\\b"
@@ -78,8 +79,16 @@ TABLE = {
     "ca-sibling-intermediate": Row({"TLS_CA": "chain/sibling.crt"}, refusal="(?i)certif", is_timed=True),
     "ca-intermediate-below-the-issuer": Row({"TLS_CA": "chain/below.crt"}, refusal="(?i)certif", is_timed=True),
     "certificate-path-colon": Row({"TOKEN_FILE": None, "TLS_CERT": f"{ODD_PATH}.crt", "TLS_KEY": f"{ODD_PATH}.key"}),
+    "certificate-without-san": Row(
+        {"TOKEN_FILE": None, "TLS_CERT": "forms/no-san.crt", "TLS_KEY": "certs/app.key"},
+        refusal="subject alternative name",
+    ),
     "key-encrypted": Row({**CERTIFICATE, "TLS_KEY": "forms/pkcs8.pem"}, refusal="(?i)key"),
     "key-encrypted-traditional": Row({**CERTIFICATE, "TLS_KEY": "forms/traditional.pem"}, refusal="(?i)key"),
+    "cluster-id-empty": Row({"CLUSTER_ID": ""}),
+    "cluster-id-upper-case": Row({"CLUSTER_ID": "{upper_case_id}"}),
+    "cluster-id-short": Row({"CLUSTER_ID": "7" * 31}, refusal=BAD_CLUSTER_ID),
+    "cluster-id-zero": Row({"CLUSTER_ID": "0" * 32}, refusal=BAD_CLUSTER_ID),
     "proxy-cr": proxy("{proxy}\r"),
     "proxy-whitespace": proxy("\t{proxy}\r\n, https://{proxy} \r\n"),
     "proxy-double-quotes": proxy('"{proxy}"', refusal="{proxy}"),
@@ -129,7 +138,7 @@ def intermediates(shared_cluster: Cluster) -> None:
 
 @pytest.fixture(scope="module")
 def key_forms(shared_cluster: Cluster) -> None:
-    """Fills `forms` with copies of the application's certificate and key, and with encrypted forms of that key."""
+    """Fills `forms` with copies and other forms of the application's certificate and key."""
     directory = shared_cluster.directory
     (directory / "forms").mkdir(exist_ok=True)
     for kind in ("crt", "key"):
@@ -137,6 +146,9 @@ def key_forms(shared_cluster: Cluster) -> None:
     for output in ("-out forms/pkcs8.pem", "-out forms/traditional.pem -traditional"):
         command = f"openssl pkey -in certs/app.key -aes256 -passout pass:secret {output}"
         subprocess.run(command.split(), cwd=directory, check=True)
+    command = "openssl req -x509 -key certs/app.key -CA certs/ca.crt -CAkey certs/ca.key -subj /CN=app"
+    command += " -addext basicConstraints=CA:FALSE -out forms/no-san.crt"
+    subprocess.run(command.split(), cwd=directory, check=True)
 
 
 @pytest.fixture(scope="module")
@@ -155,11 +167,27 @@ def values(cluster: Cluster, intermediates: None, key_forms: None, plaintext_pro
         "token": token,
         "unknown_token": (cluster.directory / "unknown.token").read_text().strip(),
         "pipe": str(reader),
+        "upper_case_id": cluster.id().upper(),
         "host": HOST,
         "proxy": cluster.addresses[PROXIES[0]],
         "plaintext_proxy": plaintext_proxy,
     }
     os.close(reader)
+
+
+def environment_of(cluster: Cluster, settings: dict[str, str | None]) -> dict[str, str]:
+    """Returns the environment of any client that runs in the cluster's directory. `settings` are as in `Row`."""
+    settings = {
+        "ENDPOINTS": cluster.join(FOLLOWERS),
+        "PROXY": cluster.join(PROXIES),
+        "TTL_MS": "6000",
+        "TLS_CA": "certs/ca.crt",
+        "TOKEN_FILE": "app.token",
+        **settings,
+    }
+    variables = {f"LOCKSTEP_{key}": text for key, text in settings.items() if text is not None}
+    # By default, Java's initial heap depends on the machine's memory, and could exceed the limit.
+    return clean_environment() | variables | {"JAVA_TOOL_OPTIONS": "-Xmx128m"}
 
 
 @contextlib.contextmanager
@@ -226,17 +254,8 @@ def test_input(cluster: Cluster, values: dict[str, str], name: str, client: str,
     token_file = cluster.directory / "input.token"
     token_file.touch(0o600)
     token_file.write_bytes((row.token_file or "{token}\n").format(**values).encode())
-    settings = {
-        "ENDPOINTS": cluster.join(FOLLOWERS),
-        "PROXY": cluster.join(PROXIES),
-        "TTL_MS": "6000",
-        "TLS_CA": "certs/ca.crt",
-        "TOKEN_FILE": token_file.name,
-        **row.settings,
-    }
-    variables = {f"LOCKSTEP_{key}": text.format(**values) for key, text in settings.items() if text is not None}
-    # By default, Java's initial heap depends on the machine's memory, and could exceed the limit.
-    environment = clean_environment() | variables | {"JAVA_TOOL_OPTIONS": "-Xmx128m"}
+    settings = {key: text and text.format(**values) for key, text in row.settings.items()}
+    environment = environment_of(cluster, {"TOKEN_FILE": token_file.name, **settings})
     options = {"cwd": cluster.directory, "env": environment, "pass_fds": [int(values["pipe"])]}
 
     outcome = acquire(client, name + row.suffix, row.is_timed, **options)
