@@ -1,10 +1,11 @@
 """Reads, values, lock sets, watches, names and metrics mean the same in every library."""
 
 import collections
+import re
 import time
 
-from cluster import PROXIES, wait_until
-from driver import NATIVE
+from cluster import PROXIES, Cluster, wait_until
+from driver import NATIVE, Workers, libraries
 from test_locks import LONG_TTL
 
 Metrics = collections.namedtuple("Metrics", "grants failures releases losses retries waited_ms held_ms")
@@ -74,6 +75,19 @@ def test_several_locks_are_taken_all_or_none(cluster, start, name):
         cluster.await_unused(f"{name}/1", timeout=5)
     worker.ask(f"acquire-all invalid forever {name}/2 job", "error")
     worker.ask("acquire-all empty forever", "error")
+
+
+@libraries
+def test_set_that_outlasts_its_timeout_reports_its_progress(cluster: Cluster, start: Workers, name: str) -> None:
+    worker = start(ttl=LONG_TTL)
+    worker.acquire("first", f"{name}-first")
+    names = " ".join(f"{name}/{i}" for i in range(1000))
+    # Each lock takes a replicated write, so no machine finishes in time.
+    text = worker.ask(f"acquire-all a 100 {names}", "error").text
+    progress = re.search(r"acquired (\d+) of 1000 locks", text)
+    assert progress, text
+    assert progress[1] == "0" or "is unavailable" not in text
+    wait_until(lambda: not cluster.operate(f"list {name} --json"), "a hold or wait remains")
 
 
 def test_several_locks_are_lost_with_any_of_them(cluster, start, name):

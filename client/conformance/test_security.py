@@ -1,13 +1,17 @@
 """Credentials. The other tests use TLS and a token file."""
 
+import contextlib
 import re
 import shutil
 import subprocess
 import time
 
-from cluster import DOCS, wait_until
-from driver import NATIVE, libraries, only
+import pytest
+
+from cluster import BINARY, DOCS, Cluster, wait_until
+from driver import NATIVE, Workers, libraries, only
 from network import HOST, Balancer
+from test_inputs import WITH_LOCK, bounded, environment_of, finish
 
 BOM = "\ufeff"
 
@@ -32,6 +36,37 @@ def test_client_certificate(cluster, start, name):
 def test_refusal_is_not_retried(cluster, start, name):
     for token_file in (None, "unknown.token", "reader.token"):
         start(TOKEN_FILE=token_file).ask(f"acquire a {name} exclusive forever", "error")
+
+
+def granted_to_reader(cluster: Cluster, name: str) -> contextlib.AbstractContextManager[None]:
+    """Lets `reader.token` take the lock for a block."""
+    return cluster.amended_policy(f'namespaces."{name.split("/")[2]}".lock = ["token:reader"]')
+
+
+@libraries
+def test_standby_that_loses_its_permission_is_denied(cluster: Cluster, start: Workers, name: str) -> None:
+    cluster.block(name)
+    worker = start(TOKEN_FILE="reader.token")
+    with granted_to_reader(cluster, name):
+        worker.send(f"acquire standby {name} exclusive forever")
+        cluster.await_waiter(name)
+    text = worker.expect("standby", "error").text
+    denial = worker.ask(f"acquire later {name} exclusive forever", "error").text
+    assert text == denial
+
+
+@pytest.mark.parametrize("program", [[BINARY, "lock"], [WITH_LOCK]], ids=["cli", "with-lock"])
+def test_command_that_loses_its_permission_exits_with_77(cluster: Cluster, name: str, program: list[str]) -> None:
+    cluster.block(name)
+    environment = environment_of(cluster, {"TOKEN_FILE": "reader.token"})
+    with contextlib.ExitStack() as stack:
+        with granted_to_reader(cluster, name):
+            standby = stack.enter_context(
+                bounded([*program, name, "--", "true"], cwd=cluster.directory, env=environment)
+            )
+            cluster.await_waiter(name)
+        output = finish(standby).output
+    assert standby.returncode == 77, output
 
 
 def test_server_of_another_ca_is_rejected(cluster, start, name):
