@@ -6,27 +6,29 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from cluster import HOST, wait_until
+from cluster import HOST, PROXIES, Cluster, wait_until
 
 
 def _haproxy(address, target, certs, directory, refuses):
     (directory / "edge.pem").write_text((certs / "edge.crt").read_text() + (certs / "edge.key").read_text())
+    servers = "\n".join(f"server target{i} {server}" for i, server in enumerate(target.split(",")))
     (directory / "haproxy.cfg").write_text(
         f"""
         listen lockstep
             mode http
             bind {address} ssl crt edge.pem alpn h2,http/1.1
             option http-buffer-request
+            option redispatch 1
             timeout connect 2s
             timeout client 60s
             timeout server 60s
             log stdout format raw local0
             log-format "%cp %HPO"
             {f"http-request deny if {{ path_end -- {refuses} }}" if refuses else ""}
-            server target {target}
+            {servers}
     """.rstrip(" ")
     )
-    return ["haproxy", "-db", "-n", "500", "-f", "haproxy.cfg"]
+    return ["haproxy", "-db", "-n", "2000", "-f", "haproxy.cfg"]
 
 
 def _nginx(address, target, certs, directory, refuses):
@@ -59,8 +61,14 @@ def _nginx(address, target, certs, directory, refuses):
 PROGRAMS = {"haproxy": _haproxy, "nginx": _nginx}
 
 
+def both_proxies(cluster: Cluster) -> str:
+    """Returns a `target` with which HAProxy balances over the cluster's proxies."""
+    options = f"ssl alpn h2 ca-file {cluster.directory}/certs/ca.crt"
+    return ",".join(f"{cluster.addresses[proxy]} {options}" for proxy in PROXIES)
+
+
 class Front:
-    """Forwards to the plaintext server at `target` during a `with` block, except for paths that end with `refuses`."""
+    """Forwards to `target`, by default in plaintext, during a `with` block. Refuses paths that end with `refuses`."""
 
     def __init__(self, cluster, program, target, refuses=None):
         with socket.create_server((HOST, 0)) as listener:
