@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from conftest import NAME, wait_until
-from lockstep import AsyncClient, Client, LockLostError
+from lockstep import AsyncClient, Client, Listener, LockLostError
 from lockstep.testing import Server
 from test_closing import OTHER, run, run_async
 
@@ -94,3 +94,48 @@ def test_kept_lock_is_logged_while_its_block_makes_no_call(
         wait_until(lambda: KEPT in caplog.text, 15)
     (warning,) = [message for message in caplog.messages if KEPT in message]
     assert NAME in warning
+
+
+@pytest.mark.parametrize("names", [[NAME], [NAME, OTHER]], ids=["hold", "set"])
+def test_block_does_not_start_after_an_unread_deadline(server: Server, names: list[str]) -> None:
+    with Client(ttl=TTL) as client:
+        hold = client.lock(*names).acquire()
+        with server.outage():
+            time.sleep(TTL)
+            # Unlike a `with` statement, an `ExitStack` does not release a hold whose entry has failed.
+            with pytest.raises(LockLostError), contextlib.ExitStack() as stack:
+                stack.enter_context(hold)
+                pytest.fail("the block ran without its lock")
+        server.wait_for(NAME, holders=0)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("form", ["hold", "lease"])
+async def test_async_block_does_not_start_beside_the_next_holder(lockstep_client: Client, form: str) -> None:
+    async with AsyncClient() as client:
+        lock = client.lock(NAME, max_hold=1)
+        subject = await (lock.acquire() if form == "hold" else lock.lease(1))
+        with lockstep_client.lock(NAME), pytest.raises(LockLostError):
+            async with subject:
+                pytest.fail("the block ran without its lock")
+
+
+class SlowListener(Listener):
+    """Delays the caller between a grant and its block, as a pause of the process would."""
+
+    def on_acquire(self, name: str, waited: float, error: object) -> None:
+        time.sleep(1.5)
+
+
+@pytest.mark.parametrize("form", ["lock", "decorator"])
+def test_block_does_not_start_after_a_pause_in_its_acquire(server: Server, form: str) -> None:
+    def work() -> None:
+        pytest.fail("the block ran without its lock")
+
+    with Client(listener=SlowListener()) as client, pytest.raises(LockLostError):
+        lock = client.lock(NAME, max_hold=1)
+        if form == "decorator":
+            lock(work)()
+        else:
+            with lock:
+                work()

@@ -164,6 +164,17 @@ def test_exit_is_bounded_during_an_outage(server: Server, spawn: Spawn) -> None:
     assert process.returncode == 0
 
 
+def test_forked_child_can_enter_an_inherited_hold(spawn: Spawn) -> None:
+    process = spawn("""
+        hold = client.lock(NAME).acquire()
+        if child := os.fork():
+            assert os.waitpid(child, 0)[1] == 0
+        with hold:
+            assert hold.held == bool(child)
+    """)
+    assert_clean_exit(process)
+
+
 def test_forked_child_neither_uses_nor_releases_the_parents_locks(spawn: Spawn) -> None:
     process = spawn("""
         import gc

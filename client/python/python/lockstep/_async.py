@@ -368,7 +368,7 @@ class AsyncHold(AsyncHandle):
     def _start_block(self) -> Self:
         task = asyncio.current_task()
         assert task, "a block must run in a task"
-        self._hold.start_block(is_term=self._stop is not None)
+        self._count_block()
         self._canceller = Canceller(self, task)
         return self
 

@@ -488,6 +488,15 @@ class BaseHold(Scoped):
         if self._is_released:
             raise self._lost_error()
 
+    def _count_block(self) -> None:
+        """Make the client keep the lock for a block. Raises if the block must not start."""
+        is_term = self._stop is not None
+        self._hold.start_block(is_term)
+        # That call refuses only a loss that the client has noticed. A leader's work checks its own hold.
+        if not is_term and self._hold.remaining() == 0 and not self._hold.is_inherited():
+            self._release_in_background()
+            raise self._lost_error()
+
     def _grant(self, name: str) -> tuple[int, int, int, str]:
         try:
             if self._is_released:

@@ -341,9 +341,8 @@ class Hold(Handle):
         self._end_block(error)
 
     def _start_block(self) -> Self:
-        is_term = self._stop is not None
-        self._hold.start_block(is_term)
-        if not is_term:
+        self._count_block()
+        if self._stop is None:
             self._loss_timer = LossTimer()
         self._block_thread = threading.get_ident()
         return self
