@@ -189,7 +189,7 @@ func (c Config) tlsAdvice() string {
 	if c.TLS == nil && c.CAFile == "" {
 		return "set LOCKSTEP_TLS_CA or Config.CAFile to the cluster's CA certificate"
 	}
-	return "check the proxy's address, the CA and the client certificate"
+	return "check the proxy's address, the CA and the client certificate, which needs a DNS or URI subject alternative name (SAN)"
 }
 
 // token returns the current bearer token, or "" if none is configured.

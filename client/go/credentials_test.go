@@ -5,6 +5,10 @@ package lockstep_test
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
 	"fmt"
 	"os"
 	"os/exec"
@@ -93,6 +97,20 @@ func TestRejectedClientCertificateIsDenied(t *testing.T) {
 	config.CertFile = directory + "/certs/app.crt"
 	config.KeyFile = directory + "/certs/app.key"
 	expect(t, receive(t, start(func() error { return errorOf(open(t, config).Acquire(background, "/ls/test/a")) })), lockstep.ErrDenied)
+}
+
+func TestClientCertificateWithoutAnAlternativeNameGetsAHint(t *testing.T) {
+	t.Parallel()
+	config := startSecured(t)
+	ca := must(tls.LoadX509KeyPair(config.CAFile, filepath.Join(filepath.Dir(config.CAFile), "ca.key")))
+	app := must(tls.LoadX509KeyPair(config.CertFile, config.KeyFile)).Leaf
+	app.URIs = nil
+	app.DNSNames = nil
+	signed := must(x509.CreateCertificate(rand.Reader, app, ca.Leaf, app.PublicKey, ca.PrivateKey))
+	expect(t, os.WriteFile(config.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: signed}), 0o600), nil)
+	err := receive(t, start(func() error { return errorOf(open(t, config).Acquire(background, "/ls/test/a")) }))
+	expect(t, err, lockstep.ErrDenied)
+	expectText(t, err, "subject alternative name")
 }
 
 func TestBundleWithAnUnreadableCertificateIsRejected(t *testing.T) {
