@@ -108,6 +108,9 @@ func TestCancelsThatRaceWithTheWindowLeakNothing(t *testing.T) {
 	proxy := newDistantProxy(t, server)
 	client := open(t, proxy.config)
 	var cancels, grants atomic.Int32
+	defer func() {
+		t.Logf("%d cancels, %d grants, %d sessions", cancels.Load(), grants.Load(), proxy.opened.Load())
+	}()
 	keepBusy(t, func(name string) error {
 		timeout := time.Minute
 		if rand.N(4) == 0 {

@@ -13,6 +13,8 @@ import (
 const (
 	// crowdedMin is how long acquires must wait for the window, while others are answered, before a session is added.
 	crowdedMin = 250 * time.Millisecond
+	// answerGapMax is the longest time between two answers that is no outage.
+	answerGapMax = time.Second
 	// extraTerm is how long an extra session takes new acquires. It then drains.
 	extraTerm = 10 * time.Second
 	// activeExtrasMax limits a namespace's extra sessions that take acquires, and extrasMax also those that drain.
@@ -28,9 +30,9 @@ type crowding struct {
 	since, answeredAt time.Time
 }
 
-// onAnswer reports whether the queue needs another session. A long pause between answers is an outage, and starts over.
+// onAnswer reports whether the queue needs another session. After an outage, it starts over.
 func (c *crowding) onAnswer(now time.Time) bool {
-	if c.since.IsZero() || now.Sub(c.answeredAt) > crowdedMin {
+	if c.since.IsZero() || now.Sub(c.answeredAt) > answerGapMax {
 		c.since = now
 	}
 	c.answeredAt = now

@@ -183,39 +183,39 @@ func BenchmarkLockSet(b *testing.B) {
 }
 
 func TestSetThatOutlastsItsWaitSaysHowFarItGot(t *testing.T) {
-	client, name := setUp(t)
+	// Not parallel: under load, a late reply looks like an outage.
+	const name = "/ls/test/outlasts"
 	var names []string
 	for i := range 1000 {
 		names = append(names, fmt.Sprintf("%s/%03d", name, i))
 	}
-	acquire := func(onAcquire func(count int32)) error {
-		var count atomic.Int32
-		client := connect(t, gate(t, func(method string) bool {
-			if method == "acquire" {
-				onAcquire(count.Add(1))
+	// Each reply is slow, so that the client also allows for a late one.
+	acquire := func(stalledAcquire int32) error {
+		var acquires atomic.Int32
+		client := open(t, lockstep.Config{Proxies: []string{gate(t, func(method string) bool {
+			time.Sleep(200 * time.Millisecond)
+			if method == "acquire" && acquires.Add(1) == stalledAcquire {
+				time.Sleep(4 * time.Second)
 			}
 			return false
-		}).URL)
+		}).URL}, TTL: time.Minute})
 		defer client.Close()
 		return errorOf(client.AcquireAll(background, names, lockstep.Wait(time.Second)))
 	}
 
-	err := acquire(func(int32) { time.Sleep(5 * time.Millisecond) })
+	err := acquire(0)
 	expect(t, err, lockstep.ErrUnavailable)
 	if !regexp.MustCompile(`acquired [1-9]\d* of 1000 locks`).MatchString(err.Error()) || strings.Contains(err.Error(), "unavailable") {
 		t.Errorf("got %v, want the count, and no claim of an outage", err)
 	}
 
-	err = acquire(func(count int32) {
-		if count == 3 {
-			time.Sleep(3 * time.Second)
-		}
-	})
+	err = acquire(2)
 	expect(t, err, lockstep.ErrUnavailable)
-	expectText(t, err, "the cluster is unavailable; acquired 2 of 1000 locks")
+	expectText(t, err, "the cluster is unavailable")
+	expectText(t, err, "acquired 1 of 1000 locks")
 
-	must(client.Acquire(background, names[1]))
-	err = acquire(func(int32) {})
+	must(server.Client(t).Acquire(background, names[1]))
+	err = acquire(0)
 	expect(t, err, lockstep.ErrBusy)
 	expectText(t, err, "acquired 1 of 1000 locks")
 }

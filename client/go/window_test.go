@@ -3,6 +3,7 @@
 package lockstep
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -27,6 +28,7 @@ type stubCall struct {
 
 // A stub is a proxy without locks, which records the calls. Its sessions are numbered from "1".
 type stub struct {
+	t  *testing.T
 	mu sync.Mutex
 	// paused has the methods that get no reply yet. A batch counts as its calls.
 	paused map[string]bool
@@ -39,7 +41,7 @@ type stub struct {
 }
 
 func newStub(t *testing.T, ttl time.Duration) (*stub, *Client) {
-	s := &stub{paused: map[string]bool{}, calls: map[string][]stubCall{}, outcome: "OUTCOME_GRANTED"}
+	s := &stub{t: t, paused: map[string]bool{}, calls: map[string][]stubCall{}, outcome: "OUTCOME_GRANTED"}
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.serve(w, r, ttl) }))
 	t.Cleanup(proxy.Close)
 	quiet := slog.New(slog.NewTextHandler(io.Discard, nil))
@@ -60,6 +62,9 @@ func (s *stub) serve(w http.ResponseWriter, r *http.Request, ttl time.Duration) 
 	if body.Calls != nil {
 		method = method[:len(method)-len("-batch")]
 		calls = body.Calls
+	}
+	if !slices.IsSortedFunc(calls, func(a, b stubCall) int { return cmp.Compare(a.RequestID, b.RequestID) }) {
+		s.t.Errorf("a batch of %ss is out of order", method)
 	}
 	s.mu.Lock()
 	s.calls[method] = append(s.calls[method], calls...)
