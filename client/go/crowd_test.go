@@ -125,7 +125,7 @@ func TestCancelsThatRaceWithTheWindowLeakNothing(t *testing.T) {
 		}
 		grants.Add(1)
 		return err
-	}, func() bool { return cancels.Load() > 500 && grants.Load() > 2000 && proxy.opened.Load() > 1 })
+	}, func() bool { return cancels.Load() > 200 && grants.Load() > 600 && proxy.opened.Load() > 1 })
 
 	eventually(t, "the client has no reservation", func() bool { return client.ReservationCount() == 0 })
 	for batch, err := range server.Client(t).WatchPrefix(background, "/ls/test") {

@@ -52,20 +52,17 @@ func awaitExtras(t *testing.T, client *Client) (n *namespace, extras []*session)
 	return n, extras
 }
 
-// holdIn returns a lock that an extra session holds.
-func holdIn(t *testing.T, client *Client, s *session, options ...Option) (*Lock, error) {
-	t.Helper()
-	await(t, "the session has room", func() bool {
-		client.mu.Lock()
-		defer client.mu.Unlock()
-		if !s.window.hasRoom() {
-			return false
+// holdIn acquires a lock in a given session, while the client has no other caller.
+func holdIn(client *Client, s *session, options ...Option) (*Lock, error) {
+	once := func(ctx context.Context, _ string, r *request) (*Lock, error) {
+		if err := s.err(); err != nil {
+			return nil, err
 		}
-		s.claims++
-		s.window.places <- struct{}{}
-		return true
-	})
-	once := func(ctx context.Context, _ string, r *request) (*Lock, error) { return s.acquire(ctx, r) }
+		if err := client.reserveIn(ctx, s); err != nil {
+			return nil, err
+		}
+		return s.acquire(ctx, r)
+	}
 	return client.acquire(context.Background(), "/ls/test/held", newSettings(options), once)
 }
 
@@ -132,7 +129,7 @@ func TestUnusedExtraSessionEndsWithItsTermOrItsLastHold(t *testing.T) {
 	stop := crowd(t, proxy, client)
 	_, extras := awaitExtras(t, client)
 	stop()
-	lock, err := holdIn(t, client, extras[0])
+	lock, err := holdIn(client, extras[0])
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -196,7 +193,7 @@ func TestRefusalOfAnySessionDrainsAllExtraSessions(t *testing.T) {
 		t.Run(kind, func(t *testing.T) {
 			proxy, client := newStub(t, time.Minute)
 			crowd(t, proxy, client)
-			awaitExtras(t, client)
+			_, extras := awaitExtras(t, client)
 			proxy.update(func() { proxy.isFull = true })
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 			defer cancel()
@@ -204,6 +201,11 @@ func TestRefusalOfAnySessionDrainsAllExtraSessions(t *testing.T) {
 				t.Fatalf("got %v, want a refusal", err)
 			}
 			proxy.update(func() { proxy.isFull = false })
+			client.mu.Lock()
+			if slices.ContainsFunc(extras, func(s *session) bool { return !s.isDraining }) {
+				t.Error("an extra session still takes acquires")
+			}
+			client.mu.Unlock()
 			await(t, "the extra sessions are closed", func() bool { return len(proxy.sessions("close-session")) == 3 })
 			opened := proxy.count("open-session")
 			time.Sleep(4 * crowdedMin)
@@ -226,7 +228,7 @@ func TestLastAcquireOfADrainingSessionKeepsItsError(t *testing.T) {
 	}
 	s.isDraining = true
 	proxy.update(func() { proxy.outcome = "OUTCOME_TIMED_OUT" })
-	if _, err := holdIn(t, client, s, Try()); !errors.Is(err, ErrBusy) || s.err() == nil {
+	if _, err := holdIn(client, s, Try()); !errors.Is(err, ErrBusy) || s.err() == nil {
 		t.Errorf("got %v, want ErrBusy and the end of the session", err)
 	}
 }
