@@ -11,10 +11,12 @@ from typing import Annotated, Any
 import httpx
 import pytest
 from fastapi import Depends, FastAPI
+from fastapi.testclient import TestClient
 
 import lockstep
-from conftest import NAME, example
+from conftest import NAME, example, wait_until
 from lockstep import AsyncHold, Client, Hold
+from lockstep.testing import Server
 
 pytestmark = pytest.mark.anyio
 
@@ -51,31 +53,58 @@ async def assert_burst_is_served(app: FastAPI, client: Client) -> None:
     assert all(await requests)
 
 
-def guides_dependency() -> Any:
-    names: dict[str, Any] = {"lockstep": lockstep}
+def guides_app() -> tuple[FastAPI, Any]:
+    """Return an application with the guide's lifespan, and the guide's dependency."""
+    names: dict[str, Any] = {}
     exec(example("async def encoder("), names)
-    return Depends(names["encoder"])
+    return FastAPI(lifespan=names["lifespan"]), Depends(names["encoder"])
+
+
+def test_dependency_works_in_one_test_client_after_another(server: Server) -> None:
+    app, encoder = guides_app()
+
+    @app.post("/")
+    async def encode(hold: Annotated[AsyncHold, encoder]) -> bool:
+        return hold.held
+
+    for _ in range(3):
+        with TestClient(app) as http:
+            assert http.post("/").json() is True
+
+
+def test_election_works_in_one_test_client_after_another(server: Server) -> None:
+    fences: list[int] = []
+
+    async def run_due_jobs(fence: int) -> None:
+        fences.append(fence)
+
+    names: dict[str, Any] = {"run_due_jobs": run_due_jobs}
+    exec(example("async def campaign("), names)
+    for _ in range(3):
+        fences.clear()
+        with TestClient(names["app"]):
+            wait_until(lambda: fences, 10)
+        server.wait_for("/ls/shop/scheduler", holders=0, timeout=0)
 
 
 async def test_dependency_serves_more_requests_than_threads(lockstep_client: Client) -> None:
-    app = FastAPI()
+    app, encoder = guides_app()
 
     @app.post("/")
-    async def encode(hold: Annotated[AsyncHold, guides_dependency()]) -> int:
+    async def encode(hold: Annotated[AsyncHold, encoder]) -> int:
         await asyncio.sleep(0.01)
         return hold.fence
 
-    await assert_burst_is_served(app, lockstep_client)
+    async with app.router.lifespan_context(app):
+        await assert_burst_is_served(app, lockstep_client)
 
 
 async def test_lifespan_ends_only_after_a_running_request(lockstep_client: Client) -> None:
-    names: dict[str, Any] = {}
-    exec(example("async def encoder("), names)
-    app = FastAPI(lifespan=names["lifespan"])
+    app, encoder = guides_app()
     started = asyncio.Event()
     holders = []
 
-    @app.post("/", dependencies=[Depends(names["encoder"])])
+    @app.post("/", dependencies=[encoder])
     async def encode() -> None:
         started.set()
         try:
@@ -129,10 +158,10 @@ async def test_lifespan_does_not_wait_for_the_next_campaign(lockstep_client: Cli
 
 
 async def test_dependency_refuses_a_route_that_runs_on_a_thread(lockstep_client: Client) -> None:
-    app = FastAPI()
+    app, encoder = guides_app()
 
     @app.post("/")
-    def encode(hold: Annotated[AsyncHold, guides_dependency()]) -> int:
+    def encode(hold: Annotated[AsyncHold, encoder]) -> int:
         return hold.fence
 
     with pytest.raises(TypeError, match="async def"):

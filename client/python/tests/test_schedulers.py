@@ -6,7 +6,12 @@ import re
 import signal
 import subprocess
 import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
@@ -59,7 +64,8 @@ def install(replica: Path) -> None:
     ]:
         code = example(f"# {name}")
         assert hourly in code
-        (replica / name).write_text(code.replace(hourly, faster))
+        # A killed holder must not block many periods.
+        (replica / name).write_text(code.replace(hourly, faster).replace("ttl=60", "ttl=10"))
 
 
 @pytest.fixture(autouse=True)
@@ -100,6 +106,34 @@ run_report(0)
 """
     output = subprocess.check_output([sys.executable, "-c", report + duplicate], cwd=tmp_path, text=True)
     assert output.split() == ["0"]
+
+
+@pytest.mark.parametrize("step", ["claim", "job"])
+def test_run_survives_an_outage_of_15_seconds(
+    server: Server, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    written: list[str] = []
+    may_finish = threading.Event()
+
+    def rows_of(period: int) -> Iterator[str]:
+        yield "first"
+        may_finish.wait(60)
+        yield "last"
+
+    shop = SimpleNamespace(rows_of=rows_of, write=lambda row, fence: written.append(row))
+    monkeypatch.setitem(sys.modules, "shop", shop)
+    code = example("# report.py") + "current_period = lambda: 0\nrun_report(0)"
+    with ThreadPoolExecutor() as threads:
+        if step == "job":
+            run = threads.submit(exec, code, {})
+            wait_until(lambda: written)
+        with server.outage():
+            if step == "claim":
+                run = threads.submit(exec, code, {})
+            time.sleep(15)
+            may_finish.set()
+        run.result()
+    assert written == ["first", "last"]
 
 
 @pytest.mark.timeout(300)
