@@ -13,7 +13,7 @@ use lockstep_wire::reply::EndReason;
 use serde::Deserialize;
 use tonic::Code;
 use tonic::body::Body;
-use tonic::codegen::{Service, StdError};
+use tonic::codegen::Service;
 use tonic_types::StatusExt;
 
 use super::channel::{Channel, Target};
