@@ -165,6 +165,23 @@ const commands = {
     }
     emit("churned", id);
   },
+  async load(id, name, count, ms) {
+    const endsAtMs = performance.now() + Number(ms);
+    let pairs = 0;
+    let errors = 0;
+    const repeat = async (_, index) => {
+      while (performance.now() < endsAtMs) {
+        try {
+          await client.withLock(`${name}-${index}`, () => {});
+          pairs++;
+        } catch {
+          errors++;
+        }
+      }
+    };
+    await Promise.all(Array.from({ length: Number(count) }, repeat));
+    emit("loaded", id, pairs, errors);
+  },
   async close(id) {
     await client.close();
     emit("closed", id);
