@@ -15,6 +15,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.LongSupplier;
 import java.util.stream.Collectors;
 import java.util.stream.IntStream;
@@ -160,6 +161,7 @@ public final class Worker {
                 emit("discarded " + id);
             });
             case "churn" -> spawn(id, () -> churn(id, words[2], Integer.parseInt(words[3])));
+            case "load" -> spawn(id, () -> load(id, words[2], Integer.parseInt(words[3]), millis(words[4])));
             case "close" -> spawn(id, () -> {
                 client.close();
                 emit("closed " + id);
@@ -301,6 +303,29 @@ public final class Worker {
             }
         }
         emit("churned " + id);
+    }
+
+    private void load(String id, String name, int count, Duration duration) throws InterruptedException {
+        var pairs = new AtomicLong();
+        var errors = new AtomicLong();
+        // Busy callers would otherwise delay the start of the others.
+        var end = new CompletableFuture<Long>();
+        List<Thread> callers = IntStream.range(0, count).mapToObj(index -> spawn(id, () -> {
+            long endNanos = end.get();
+            while (System.nanoTime() - endNanos < 0) {
+                try {
+                    client.lock(name + "-" + index).acquire().close();
+                    pairs.incrementAndGet();
+                } catch (LockstepException error) {
+                    errors.incrementAndGet();
+                }
+            }
+        })).toList();
+        end.complete(System.nanoTime() + duration.toNanos());
+        for (Thread caller : callers) {
+            caller.join();
+        }
+        emit("loaded " + id + " " + pairs + " " + errors);
     }
 
     private void follow(String id, Watch watch) throws InterruptedException {
