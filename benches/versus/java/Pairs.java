@@ -8,6 +8,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.locks.LockSupport;
 import lockstep.LockstepClient;
@@ -54,7 +55,12 @@ public final class Pairs {
         return name -> () -> client.lock(name).acquire().close();
     }
 
-    private static void repeat(Pair pair) {
+    private static void repeat(Pair pair, CountDownLatch start) {
+        try {
+            start.await();
+        } catch (InterruptedException stopped) {
+            return;
+        }
         while (true) {
             try {
                 pair.run();
@@ -76,12 +82,15 @@ public final class Pairs {
                 default -> throw new IllegalArgumentException("the library must be etcd or lockstep");
             });
         }
+        // Busy callers would otherwise delay the start of the others.
+        var start = new CountDownLatch(1);
         List<Thread> callers = new ArrayList<>();
         for (String name : names) {
             Pair pair = instances.get(callers.size() % instances.size()).prepare(name);
-            callers.add(new Thread(() -> repeat(pair)));
+            callers.add(new Thread(() -> repeat(pair, start)));
         }
         callers.forEach(Thread::start);
+        start.countDown();
         while (!System.out.checkError()) {
             var totals = new JsonObject();
             totals.addProperty("done", done.get());
