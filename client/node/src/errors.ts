@@ -5,7 +5,7 @@
 import { inspect } from "node:util";
 import type { Holder } from "./holders.js";
 
-export const OWN_HOLD = "this client holds it, and locks are not reentrant";
+export const OWN_HOLD = "this client holds it";
 
 /** The base class of all errors, except the reason of an `AbortSignal` that you passed. */
 export class LockstepError extends Error {

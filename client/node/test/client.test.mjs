@@ -176,6 +176,13 @@ test("a busy lock names its holder", async (t) => {
   }
 });
 
+test("a lock that another call of this client holds is not blamed on nesting", async (t) => {
+  const { client, name } = setUp(t, { clientId: "importer" });
+  await client.acquire(name);
+  const message = `${name} is held by importer: this client holds it`;
+  await assert.rejects(client.acquire(name, { wait: false }), { message });
+});
+
 test("an aborted acquire rejects with the reason and leaves the queue", async (t) => {
   const { client, name } = setUp(t);
   const lock = await client.acquire(name);
