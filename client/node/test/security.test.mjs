@@ -208,6 +208,17 @@ test("a wrong setting fails the first call, and the error names it", async (t) =
   }
 });
 
+test("a client certificate without a subject alternative name gets a hint", async (t) => {
+  const key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout bare.key";
+  const subject = "-subj /CN=shop -addext extendedKeyUsage=clientAuth";
+  const command = `req -x509 -config /dev/null ${key} ${subject} -CA certs/ca.crt -CAkey certs/ca.key -out bare.crt`;
+  execFileSync("openssl", command.split(" "), { cwd: directory, stdio: "pipe" });
+  const files = { LOCKSTEP_TLS_CERT: path("bare.crt"), LOCKSTEP_TLS_KEY: path("bare.key") };
+  const { client } = setUp(t, { ...files, LOCKSTEP_TOKEN_FILE: "" });
+  const error = { name: "PermissionDeniedError", message: /subject alternative name/ };
+  await assert.rejects(client.get("/ls/shop/a"), error);
+});
+
 test("a node's client port, given as the proxy, gets a hint", async (t) => {
   const plaintext = await TestServer.start();
   t.after(() => plaintext.close());

@@ -23,7 +23,8 @@ const TLS_ADVICE = [
   },
   {
     pattern: CERTIFICATE_ALERT,
-    advice: "check that tls.certFile (LOCKSTEP_TLS_CERT) is from the cluster's CA and has not expired",
+    advice:
+      "check that tls.certFile (LOCKSTEP_TLS_CERT) is from the cluster's CA, has not expired, and has a subject alternative name",
   },
   { pattern: /altnames/, advice: "connect by a name in the proxy's certificate" },
   { pattern: /expired|not yet valid/, advice: "check the proxy's certificate and this host's clock" },
