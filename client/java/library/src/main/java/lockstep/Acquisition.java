@@ -55,7 +55,7 @@ final class Acquisition {
     }
 
     Optional<Hold> hold() throws InterruptedException {
-        return runMonitored(() -> attemptHold(client.claim(request), Outage.unlimited()));
+        return runMonitored(() -> attemptHold(client.sessions.claim(request), Outage.unlimited()));
     }
 
     Optional<Hold> holdIn(Session session, Outage outage) throws InterruptedException {

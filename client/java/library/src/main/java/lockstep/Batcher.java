@@ -14,9 +14,6 @@ import java.util.List;
 import java.util.StringJoiner;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutionException;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.Condition;
 import java.util.function.Supplier;
@@ -70,18 +67,14 @@ final class Batcher {
         }
 
         /** Returns null at the deadline, or once the attempt {@link #isAlone}. */
-        Result await(Deadline until) throws InterruptedException {
-            try {
-                return result.get(until.remaining().toNanos(), TimeUnit.NANOSECONDS);
-            } catch (TimeoutException | ExecutionException notYet) {
-                return null;
-            }
+        Result await(Supplier<Deadline> until) throws InterruptedException {
+            return Parking.await(result, until) ? result.join() : null;
         }
 
         /** Returns whether the attempt was sent in a batch. The batcher no longer reads its body afterwards. */
         boolean leave() {
             calls.decrementAndGet();
-            return mutex.get(() -> {
+            return state == State.SENT || mutex.get(() -> {
                 if (state == State.ALONE) {
                     onRequestEnd();
                 } else if (state == State.UNSENT) {

@@ -11,7 +11,7 @@ import java.time.Duration;
 import java.util.Base64;
 import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
-import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.LockSupport;
 import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
@@ -58,6 +58,8 @@ final class Call implements AutoCloseable {
     private Batcher.Ticket ticket;
     private Exchange exchange;
     private volatile Read read;
+    /** The thread that is in {@link #poll}, or null. */
+    private volatile Thread poller;
 
     Call(Transport transport, Method method, Deadline limit, BooleanSupplier isObsolete) {
         this.transport = transport;
@@ -130,6 +132,7 @@ final class Call implements AutoCloseable {
 
     /** Like {@link #send}, but returns null at {@code pause}. Any thread can then continue the same attempt. */
     Reply poll(Deadline pause) throws InterruptedException {
+        poller = Thread.currentThread();
         transport.onCallStart(this);
         try {
             Reply result = null;
@@ -138,8 +141,7 @@ final class Call implements AutoCloseable {
                 if (attemptStart.hasPassed()) {
                     result = attempt(transport.proxies.get(proxyIndex), pause.min(limit));
                 } else {
-                    Deadline wake = attemptStart.min(pause).min(limit).min(Deadline.after(Transport.TICK));
-                    TimeUnit.NANOSECONDS.sleep(wake.remaining().toNanos());
+                    LockSupport.parkNanos(attemptStart.min(pause).min(limit).remaining().toNanos());
                 }
             }
             return result;
@@ -150,13 +152,17 @@ final class Call implements AutoCloseable {
             throw error;
         } finally {
             transport.onCallEnd(this);
+            poller = null;
         }
     }
 
-    /** Ends a blocked read that is no longer wanted, or whose proxy is frozen. Runs on the timer's thread. */
+    /** Ends a wait that is no longer wanted, or a read whose proxy is frozen. Runs on the timer's thread. */
     void onTick() {
         Read current = read;
         if (current == null) {
+            if (!isWanted()) {
+                LockSupport.unpark(poller);
+            }
             return;
         }
         if (!isWanted() || current.isLongPoll() && current.proxy().isFrozenSince(current.started())) {
@@ -221,7 +227,7 @@ final class Call implements AutoCloseable {
 
     /** Like {@link #attempt}. It also returns null if the call must continue alone. */
     private Reply awaitBatch(Deadline pause) throws InterruptedException {
-        Batcher.Result result = ticket.await(pause.min(Deadline.after(Transport.TICK)));
+        Batcher.Result result = ticket.await(() -> whileWanted(pause));
         if (result == null) {
             return null;
         }
@@ -269,7 +275,7 @@ final class Call implements AutoCloseable {
     private boolean start(Proxy proxy, Deadline pause) throws IOException, InterruptedException {
         // A queue that moves is no reason to leave this proxy.
         Supplier<Deadline> due = () -> attemptStart.max(proxy.pool.lastProgress()).plus(timeout());
-        Supplier<Deadline> until = () -> isWanted() ? due.get().min(pause) : Deadline.now();
+        Supplier<Deadline> until = () -> whileWanted(due.get().min(pause));
         String name = body.has("name") ? body.get("name").getAsString() : "";
         Connection connection = proxy.pool.take(method.priority, name, until);
         if (connection == null) {
@@ -419,6 +425,10 @@ final class Call implements AutoCloseable {
 
     private boolean isWanted() {
         return !limit.hasPassed() && !transport.isClosed && !isObsolete.getAsBoolean();
+    }
+
+    private Deadline whileWanted(Deadline until) {
+        return isWanted() ? until : Deadline.now();
     }
 
     private void checkWanted() throws InterruptedException {

@@ -42,16 +42,18 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     private volatile boolean isDismissed;
     /** Null unless the hold is part of a set. Written under the mutex. */
     private volatile HoldGroup group;
+    private final Lifetime lifetime;
+
+    // Written under the mutex. A renewal reads them without it.
+    private volatile Validity maxHold;
+    private volatile String lossCause;
+    private volatile boolean isClosed;
 
     // Guarded by this mutex, under which no application code runs.
     private final Mutex mutex = new Mutex();
-    private Validity validity;
-    private Validity maxHold;
     private Future<?> timer;
-    private String lossCause;
     /** Whether it was lost in another way than by a timely close of the client, which counts as a release. */
     private boolean hasFailed;
-    private boolean isClosed;
     private Thread worker;
     private boolean hasInterrupted;
     /** Whether {@link #lost} may have actions. */
@@ -63,7 +65,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
         this.token = grant.number("token");
         this.fence = grant.number("fence");
         this.slot = (int) grant.number("slot");
-        this.validity = validity;
+        this.lifetime = new Lifetime(validity);
         this.maxHold = maxHold;
         this.lockDelay = lockDelay;
         if (grant.flag("release_requested")) {
@@ -130,7 +132,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     /** Like {@link #isHeld}, for an observer whose check must not affect {@link #wasFenceWithheld}. */
     final boolean isValid() {
         // Reading the wall clock first makes an ordinary expiry a loss.
-        boolean isInDoubt = mutex.get(() -> validity.isInDoubt() || maxHold.isInDoubt());
+        boolean isInDoubt = lifetime.validity().isInDoubt() || maxHold.isInDoubt();
         if (!isUsable()) {
             return false;
         }
@@ -141,7 +143,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     }
 
     final Duration remaining() {
-        return isHeld() ? mutex.get(() -> validity.earliest().min(maxHold.earliest()).remaining()) : Duration.ZERO;
+        return isHeld() ? lifetime.validity().earliest().min(maxHold.earliest()).remaining() : Duration.ZERO;
     }
 
     final CompletionStage<LockLostException> lost() {
@@ -197,12 +199,11 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
 
     /** Whether the hold has not ended. It may be in doubt. */
     final boolean isLive() {
-        return mutex.get(() -> {
-            if (deadline().hasPassed()) {
-                lose(deadline().equals(maxHold.deadline()) ? "it reached its max-hold" : NOT_RENEWED);
-            }
-            return lossCause == null && !isClosed;
-        });
+        if (lossCause == null && !isClosed && (lifetime.hasEnded() || maxHold.deadline().hasPassed())) {
+            lose(deadline().equals(maxHold.deadline()) ? "it reached its max-hold" : NOT_RENEWED);
+        }
+        // The mutex makes a loss visible only together with its effects.
+        return lossCause == null ? !isClosed : mutex.get(() -> false);
     }
 
     /** Whether the hold is live for the application too. */
@@ -221,7 +222,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     }
 
     final boolean isLost() {
-        return mutex.get(() -> !isLive() && lossCause != null);
+        return !isLive() && lossCause != null;
     }
 
     /** Whether the application's latest check failed only because the hold was in doubt. */
@@ -237,7 +238,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     /** Whether the hold ran out at most that long ago for lack of a renewal, and the application still has it open. */
     final boolean hasLapsedWithin(Duration time) {
         return mutex.get(() -> {
-            Deadline end = validity.deadline();
+            Deadline end = lifetime.validity().deadline();
             boolean isOpen = !isClosed && (group == null || group.isFull());
             return isOpen && end.hasPassed() && !end.plus(time).hasPassed() && !maxHold.deadline().hasPassed();
         });
@@ -252,7 +253,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     final void join(HoldGroup joined) {
         mutex.run(() -> {
             group = joined;
-            group.lowerBound(validity.min(maxHold));
+            group.lowerBound(lifetime.validity().min(maxHold));
             if (lossCause != null) {
                 group.onLoss(this, hasFailed);
             }
@@ -265,7 +266,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
 
     /** Returns the end on both clocks. It is unlimited if the hold has ended. */
     final Validity liveUntil() {
-        return mutex.get(() -> isLive() ? validity.min(maxHold) : Validity.unlimited());
+        return mutex.get(() -> isLive() ? lifetime.validity().min(maxHold) : Validity.unlimited());
     }
 
     /** Whether the hold must keep its lock-delay because its set is lost. The caller must not have a hold's mutex. */
@@ -275,14 +276,10 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
 
     /** Moves the deadline, unless it has passed. */
     final void extend(Validity renewal) {
-        mutex.run(() -> {
-            if (isLive()) {
-                if (group != null && renewal.wallDeadlineMs() < validity.wallDeadlineMs()) {
-                    group.lowerBound(validity.extendedBy(renewal));
-                }
-                validity = validity.extendedBy(renewal);
-            }
-        });
+        boolean movesBack = renewal.wallDeadlineMs() < lifetime.validity().wallDeadlineMs();
+        if (isLive() && lifetime.extend(renewal) && movesBack && group != null) {
+            group.lowerBound(lifetime.validity());
+        }
     }
 
     final boolean isMaxHoldInDoubt() {
@@ -404,7 +401,7 @@ abstract sealed class HoldState permits LeaseState, SessionHold {
     }
 
     private Deadline deadline() {
-        return validity.deadline().min(maxHold.deadline());
+        return lifetime.validity().deadline().min(maxHold.deadline());
     }
 
     /** Returns false if the hold was closed before. */

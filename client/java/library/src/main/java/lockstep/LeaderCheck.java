@@ -24,8 +24,8 @@ final class LeaderCheck {
     /** Logs the first timeout that waits for the running check. It may be null. */
     private final AtomicReference<Runnable> postponed = new AtomicReference<>();
 
-    // Guarded by this mutex.
-    private final Mutex mutex = new Mutex();
+    // Guarded by this lock.
+    private final CombiningLock lock = new CombiningLock();
     private boolean isRunning;
     /** The result of the latest check, which stands until the next is due. */
     private boolean isLeaderless;
@@ -40,7 +40,7 @@ final class LeaderCheck {
      * check finds no leader.
      */
     void start(Proxy proxy, Runnable logTimeout) {
-        boolean isDue = mutex.get(() -> {
+        boolean isDue = lock.get(() -> {
             if (!isRunning && next.hasPassed()) {
                 isRunning = true;
                 Background.POOL.execute(() -> run(proxy));
@@ -76,7 +76,7 @@ final class LeaderCheck {
     }
 
     private void finish(Proxy proxy, Deadline started, boolean foundNoLeader) {
-        mutex.run(() -> {
+        lock.run(() -> {
             isRunning = false;
             isLeaderless = foundNoLeader;
             next = started.plus(foundNoLeader ? INTERVAL_WITHOUT_LEADER : INTERVAL);

@@ -11,7 +11,6 @@ import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collection;
 import java.util.Collections;
-import java.util.HashMap;
 import java.util.HashSet;
 import java.util.HexFormat;
 import java.util.List;
@@ -46,12 +45,11 @@ public final class LockstepClient implements AutoCloseable {
     final GraceWarnings graceWarnings = new GraceWarnings();
     final OwnHolds ownHolds = new OwnHolds();
     final Jobs jobs = new Jobs();
+    final Sessions sessions = new Sessions(this);
     private final Runnable releaseThreads = Background.retainThreads();
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
-    /** By namespace, oldest first. */
-    private final Map<String, List<Session>> sessions = new HashMap<>();
     private final Set<Election> elections = new HashSet<>();
     private final Set<PartitionWorker> workers = new HashSet<>();
     private volatile Closing closing;
@@ -347,9 +345,7 @@ public final class LockstepClient implements AutoCloseable {
 
     /** Frees the calling thread's lost holds of a lock, which shows that their work has ended. */
     void freeLost(String name, Deadline handOver) {
-        String namespace = namespaceOf(name);
-        mutex.get(() -> List.copyOf(sessions.getOrDefault(namespace, List.of())))
-            .forEach(session -> session.freeLost(name, handOver));
+        sessions.in(namespaceOf(name)).forEach(session -> session.freeLost(name, handOver));
     }
 
     /** Called after the release of a hold that may have kept the close pending. */
@@ -360,7 +356,7 @@ public final class LockstepClient implements AutoCloseable {
     }
 
     List<Session> sessions() {
-        return mutex.get(() -> sessions.values().stream().flatMap(List::stream).toList());
+        return sessions.all();
     }
 
     boolean isClosed() {
@@ -375,48 +371,6 @@ public final class LockstepClient implements AutoCloseable {
     Call call(Method method, BooleanSupplier isObsolete) {
         checkOpen();
         return new Call(transport, method, Deadline.after(callTimeout), isObsolete);
-    }
-
-    /** Starts an acquire in the oldest session that has room, so that the others become idle after a peak. */
-    Session.Claim claim(LockRequest request) {
-        String namespace = namespaceOf(request.name());
-        return mutex.get(() -> {
-            checkOpen();
-            List<Session> candidates = sessions.computeIfAbsent(namespace, absent -> new ArrayList<>());
-            for (Session session : candidates) {
-                Session.Claim claim = session.claim(request);
-                if (claim != null) {
-                    return claim;
-                }
-            }
-            var session = new Session(this, namespace, false);
-            Session.Claim claim = session.claim(request);
-            Background.POOL.execute(session);
-            candidates.add(session);
-            return claim;
-        });
-    }
-
-    /** Opens a session in a name's namespace that no other acquire uses. */
-    Session openPrivateSession(String name) {
-        String namespace = namespaceOf(name);
-        return mutex.get(() -> {
-            checkOpen();
-            var session = new Session(this, namespace, true);
-            Background.POOL.execute(session);
-            sessions.computeIfAbsent(namespace, absent -> new ArrayList<>()).add(session);
-            return session;
-        });
-    }
-
-    void onSessionEnd(String namespace, Session session) {
-        mutex.run(() -> {
-            List<Session> remaining = sessions.get(namespace);
-            remaining.remove(session);
-            if (remaining.isEmpty()) {
-                sessions.remove(namespace);
-            }
-        });
     }
 
     Election start(Election election) {

@@ -114,7 +114,7 @@ final class Membership {
     private void onView(List<Member> members) {
         view = members;
         if (session == null) {
-            session = client.openPrivateSession(request.name);
+            session = client.sessions.openPrivate(request.name);
             tasks.add(spawn(this::join));
         } else if (members.stream().anyMatch(this::isSelf)) {
             if (!wasInView) {

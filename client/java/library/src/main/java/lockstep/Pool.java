@@ -18,8 +18,6 @@ import java.util.Set;
 import java.util.TreeSet;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
 import java.util.function.Predicate;
 import java.util.function.Supplier;
 import javax.net.ssl.SSLSocketFactory;
@@ -53,8 +51,8 @@ final class Pool {
     private final Supplier<SSLSocketFactory> tls;
     private volatile Deadline lastProgress = Deadline.now();
 
-    // Guarded by this mutex.
-    private final Mutex mutex = new Mutex();
+    // Guarded by this lock.
+    private final CombiningLock lock = new CombiningLock();
     private final AddressOrder order;
     private final TreeSet<Waiter> waiters = new TreeSet<>(
         Comparator.comparing(Waiter::priority).thenComparingLong(Waiter::round).thenComparingLong(Waiter::arrival));
@@ -113,7 +111,7 @@ final class Pool {
     Connection takeNew() throws IOException {
         List<InetAddress> addresses = resolver.resolve();
         var connection = new Connection();
-        mutex.run(() -> {
+        lock.run(() -> {
             connection.address = choose(addresses);
             busy.add(connection);
             if (isClosed) {
@@ -134,20 +132,20 @@ final class Pool {
 
     /** Takes the unused connections to an address that have not worked since the given time, newest first. */
     List<Connection> takeIdle(InetAddress address, Deadline since) {
-        return mutex.get(() -> {
+        return lock.get(() -> {
             List<Connection> taken = removeUnused(other -> other.address.equals(address) && other.since.isBefore(since));
             Collections.reverse(taken);
             busy.addAll(taken);
             if (!taken.isEmpty() && dialPauseEnd.hasPassed()) {
                 dialPauseEnd = Deadline.after(DIAL_PAUSE);
-                Background.at(dialPauseEnd, () -> mutex.run(this::dispatch));
+                Background.at(dialPauseEnd, () -> lock.run(this::dispatch));
             }
             return taken;
         });
     }
 
     void put(Connection connection) {
-        mutex.run(() -> {
+        lock.post(() -> {
             dialing.remove(connection);
             busy.remove(connection);
             if (connection.isRetired) {
@@ -163,12 +161,12 @@ final class Pool {
 
     void discard(Connection connection) {
         connection.close();
-        mutex.run(() -> busy.remove(connection));
+        lock.post(() -> busy.remove(connection));
     }
 
     /** Closes connections as soon as they are unused. */
     void retire(Predicate<Connection> shouldRetire) {
-        mutex.run(() -> {
+        lock.run(() -> {
             busy.stream().filter(shouldRetire).forEach(connection -> connection.isRetired = true);
             closeIdle(shouldRetire);
         });
@@ -183,7 +181,7 @@ final class Pool {
 
     /** Makes later calls prefer another address. The connections stay open, because that one may be no better. */
     void avoid(InetAddress address) {
-        mutex.run(() -> {
+        lock.run(() -> {
             demote(address);
             if (hasSeveralAddresses && avoided.add(address)) {
                 regroup();
@@ -193,7 +191,7 @@ final class Pool {
 
     /** Applies the timeouts, and resolves the name of a proxy that has not been used yet. */
     void onTick() {
-        mutex.run(() -> {
+        lock.run(() -> {
             if (!isClosed) {
                 resolver.prefetch();
             }
@@ -203,11 +201,11 @@ final class Pool {
     }
 
     boolean needsTicks() {
-        return mutex.get(() -> !isClosed && !(dialing.isEmpty() && busy.isEmpty() && idle.isEmpty() && parked.isEmpty()));
+        return lock.get(() -> !isClosed && !(dialing.isEmpty() && busy.isEmpty() && idle.isEmpty() && parked.isEmpty()));
     }
 
     void close() {
-        mutex.run(() -> {
+        lock.run(() -> {
             isClosed = true;
             dialing.forEach(Connection::close);
             busy.forEach(Connection::close);
@@ -217,23 +215,16 @@ final class Pool {
 
     private Connection await(Priority priority, String name, Supplier<Deadline> until)
             throws IOException, InterruptedException {
-        Waiter waiter = mutex.get(() -> enqueue(priority, name));
+        Waiter waiter = lock.get(() -> enqueue(priority, name));
         Connection connection = null;
         try {
-            do {
-                Duration wait = until.get().min(Deadline.after(Transport.TICK)).remaining();
-                try {
-                    connection = waiter.result().get(wait.toNanos(), TimeUnit.NANOSECONDS);
-                } catch (TimeoutException notYet) {
-                    // The deadline may have moved.
-                }
-            } while (connection == null && !until.get().hasPassed());
+            connection = Parking.await(waiter.result(), until) ? waiter.result().get() : null;
             return connection;
         } catch (ExecutionException error) {
             throw (IOException) error.getCause();
         } finally {
             if (connection == null) {
-                mutex.run(() -> dequeue(waiter));
+                lock.run(() -> dequeue(waiter));
                 waiter.result().thenAccept(this::put);
             }
         }
@@ -303,8 +294,8 @@ final class Pool {
     private void dial(Connection connection) {
         try {
             List<InetAddress> addresses = resolver.resolve();
-            InetAddress address = mutex.get(() -> choose(addresses));
-            if (mutex.get(() -> reuseParked(address))) {
+            InetAddress address = lock.get(() -> choose(addresses));
+            if (lock.get(() -> reuseParked(address))) {
                 connection.close();
             } else {
                 open(connection, address);
@@ -313,13 +304,13 @@ final class Pool {
         } catch (IOException | RuntimeException error) {
             String why = connection.isClosed() ? "timed out" : explain(error, connection.address, port);
             connection.close();
-            mutex.run(() -> onDialFailure(connection, new IOException("cannot connect: " + why, error)));
+            lock.run(() -> onDialFailure(connection, new IOException("cannot connect: " + why, error)));
         }
     }
 
     /** The dials to one address back off together, because the pool keeps adding some while none is answered. */
     private void open(Connection connection, InetAddress address) throws IOException {
-        Deadline silentSince = mutex.get(() -> dialing.stream()
+        Deadline silentSince = lock.get(() -> dialing.stream()
             .filter(dial -> dial.isConnectingTo(address))
             .map(dial -> dial.since)
             .reduce(Deadline.now(), Deadline::min));

@@ -7,11 +7,15 @@ import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
-import java.util.concurrent.locks.Condition;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
 import java.util.function.Function;
 import java.util.function.Predicate;
@@ -21,7 +25,7 @@ import java.util.function.Predicate;
  *
  * <p>It ends at its local deadline even if the cluster still knows it. The client then opens another one, as it does
  * when this one is full. If work still runs under its locks, a {@link LostSession} delays its end at the cluster.
- * Mutexes are taken in the order client, session, hold.
+ * Mutexes are taken in the order client, session, hold. A renewal takes none of them, so it never queues behind callers.
  */
 final class Session implements Runnable {
     private static final Duration IDLE_TIMEOUT = Duration.ofMinutes(1);
@@ -41,7 +45,7 @@ final class Session implements Runnable {
     final LockstepClient client;
     final Batcher acquires;
     final Batcher releases;
-    private final String namespace;
+    final String namespace;
     /** Whether it serves a single {@link Membership}, which limits its claims and decides on every release. */
     private final boolean isPrivate;
     /** The acquires, holds, and unconfirmed releases and cancels. */
@@ -54,29 +58,32 @@ final class Session implements Runnable {
     private volatile boolean hasLaggingHold;
     /** Null unless the session was lost under running work. Written under the mutex. */
     private volatile LostSession loss;
+    private final Lifetime lifetime = new Lifetime(Validity.unlimited());
+    /** Only added to under the mutex, and not once the session is over. */
+    private final Set<SessionHold> holds = ConcurrentHashMap.newKeySet();
+    /** Null before the open, and once the cluster need not keep the session. */
+    private volatile String handle;
+    private volatile Deadline idleDeadline = Deadline.after(IDLE_TIMEOUT);
+    private volatile long changes;
+    private volatile LockstepException openFailure;
+    /** The open needed a missing class or method, as with an unsupported Gson. Another session would fail too. */
+    private volatile LinkageError linkageFailure;
+    /** The latest refusal of the open by a quota. */
+    private volatile LockstepException openRefusal;
+    /** Opens at the next change that {@link #awaitReady} may be waiting for. */
+    private final AtomicReference<CountDownLatch> nextChange = new AtomicReference<>(new CountDownLatch(1));
+    /** Ends the wait for the next renewal. */
+    private final Semaphore wakeUp = new Semaphore(0);
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
-    private final Condition changed = mutex.newCondition();
     private final Set<Long> pendingIds = new HashSet<>();
     private final Map<String, Integer> pendingCountsByName = new HashMap<>();
     /** Counts only the pending acquires that are not shared. */
     private final Map<String, Integer> unsharedCountsByName = new HashMap<>();
-    private final Set<SessionHold> holds = new HashSet<>();
     /** The acquires that were abandoned after the session was over. */
     private final List<Long> deferredCancels = new ArrayList<>();
-    /** Null before the open, and once the cluster need not keep the session. */
-    private String handle;
-    private Validity validity;
-    private Deadline idleDeadline = Deadline.after(IDLE_TIMEOUT);
     private long lastId;
-    private long changes;
-    private boolean hasEnded;
-    private LockstepException openFailure;
-    /** The open needed a missing class or method, as with an unsupported Gson. Another session would fail too. */
-    private LinkageError linkageFailure;
-    /** The latest refusal of the open by a quota. */
-    private LockstepException openRefusal;
 
     Session(LockstepClient client, String namespace, boolean isPrivate) {
         this.client = client;
@@ -93,13 +100,23 @@ final class Session implements Runnable {
 
     /** Whether the session can serve no further call. */
     boolean isOver() {
-        return mutex.get(() -> {
-            if (!pendingIds.isEmpty() || !holds.isEmpty()) {
-                idleDeadline = Deadline.after(IDLE_TIMEOUT);
+        return lifetime.hasEnded();
+    }
+
+    /** Like {@link #isOver}, but first ends an idle session. A session whose mutex is taken is in use. */
+    private boolean pollOver() {
+        if (mutex.tryLock()) {
+            try {
+                if (!pendingIds.isEmpty() || !holds.isEmpty()) {
+                    idleDeadline = Deadline.after(IDLE_TIMEOUT);
+                } else if (idleDeadline.hasPassed()) {
+                    lifetime.end();
+                }
+            } finally {
+                mutex.unlock();
             }
-            hasEnded |= idleDeadline.hasPassed() || validity != null && validity.deadline().hasPassed();
-            return hasEnded;
-        });
+        }
+        return isOver();
     }
 
     /** Starts an acquire, or returns null if the session is private, full or over. Pass it to {@link #forget}. */
@@ -140,6 +157,7 @@ final class Session implements Runnable {
     private boolean endPending(Claim claim) {
         boolean wasPending = pendingIds.remove(claim.id());
         if (wasPending) {
+            idleDeadline = Deadline.after(IDLE_TIMEOUT);
             countPending(claim.request(), -1);
         }
         return wasPending;
@@ -150,29 +168,30 @@ final class Session implements Runnable {
      * new refusals of the open as {@link Call#onOverQuota} does.
      */
     void awaitReady(Deadline limit, Consumer<LockstepException> onOverQuota) throws InterruptedException {
-        mutex.lock();
-        try {
-            confirm();
-            while ((handle == null || validity.isInDoubt()) && !hasEnded && !client.isClosed()) {
-                if (limit.hasPassed()) {
-                    boolean isRefused = handle == null && openRefusal != null;
-                    throw isRefused ? UnavailableException.overQuota(openRefusal) : client.transport.unavailable();
-                }
-                LockstepException earlier = openRefusal;
-                changed.awaitNanos(limit.remaining().toNanos());
-                if (handle == null && openRefusal != earlier) {
-                    onOverQuota.accept(openRefusal);
-                }
+        confirm();
+        CountDownLatch change = nextChange.get();
+        while ((handle == null || lifetime.validity().isInDoubt()) && !isOver() && !client.isClosed()) {
+            if (limit.hasPassed()) {
+                boolean isRefused = handle == null && openRefusal != null;
+                throw isRefused ? UnavailableException.overQuota(openRefusal) : client.transport.unavailable();
             }
-            if (linkageFailure != null) {
-                throw linkageFailure;
+            LockstepException earlier = openRefusal;
+            change.await(limit.remaining().toNanos(), TimeUnit.NANOSECONDS);
+            change = nextChange.get();
+            if (handle == null && openRefusal != earlier) {
+                onOverQuota.accept(openRefusal);
             }
-            if (openFailure != null) {
-                throw new LockstepException(openFailure.reason(), openFailure.getMessage(), openFailure.getCause());
-            }
-        } finally {
-            mutex.unlock();
         }
+        if (linkageFailure != null) {
+            throw linkageFailure;
+        }
+        if (openFailure != null) {
+            throw new LockstepException(openFailure.reason(), openFailure.getMessage(), openFailure.getCause());
+        }
+    }
+
+    private void announceChange() {
+        nextChange.getAndSet(new CountDownLatch(1)).countDown();
     }
 
     /** Returns the hold for a grant, or null if the session has ended or the client is closed. */
@@ -181,10 +200,16 @@ final class Session implements Runnable {
             if (refusesGrants()) {
                 return null;
             }
+            Validity validity = lifetime.validity();
             var hold = new SessionHold(claim, request, grant, validity);
+            Hold result = hold.newHandle();
             endPending(claim);
             holds.add(hold);
-            return hold.newHandle();
+            // A renewal since the first read may have missed this hold.
+            if (lifetime.validity() != validity) {
+                hold.extend(lifetime.validity());
+            }
+            return result;
         });
     }
 
@@ -223,11 +248,11 @@ final class Session implements Runnable {
     }
 
     List<SessionHold> holds() {
-        return mutex.get(() -> List.copyOf(holds));
+        return List.copyOf(holds);
     }
 
     boolean hasHold(Predicate<SessionHold> isMatch) {
-        return mutex.get(() -> holds.stream().anyMatch(isMatch));
+        return holds.stream().anyMatch(isMatch);
     }
 
     /** Whether a hold keeps the client's close pending. */
@@ -247,12 +272,13 @@ final class Session implements Runnable {
 
     /** Stops renewing a hold. Returns whether the caller must still release it, with {@link #endClaim}. */
     boolean remove(SessionHold hold) {
-        return mutex.get(() -> !isOver() && holds.remove(hold));
+        idleDeadline = Deadline.after(IDLE_TIMEOUT);
+        return !isOver() && holds.remove(hold);
     }
 
     /** Like {@link #remove}, for the {@link LostSession}, which alone releases holds once the session is over. */
     boolean removeLost(SessionHold hold) {
-        return mutex.get(() -> holds.remove(hold));
+        return holds.remove(hold);
     }
 
     /** Frees the calling thread's lost holds of a lock, so that its next acquire does not wait for them. */
@@ -291,11 +317,9 @@ final class Session implements Runnable {
 
     /** Sends a keep-alive at once if the session is in doubt. */
     void confirm() {
-        mutex.run(() -> {
-            if (validity != null && validity.isInDoubt()) {
-                changed.signalAll();
-            }
-        });
+        if (lifetime.validity().isInDoubt()) {
+            wakeUp.release();
+        }
     }
 
     /** Ends the session if a call's error says that the cluster no longer has it. Returns whether it says so. */
@@ -353,7 +377,7 @@ final class Session implements Runnable {
             pendingIds.clear();
             pendingCountsByName.clear();
             unsharedCountsByName.clear();
-            changed.signalAll();
+            announceChange();
         });
     }
 
@@ -368,8 +392,9 @@ final class Session implements Runnable {
     void end(String cause) {
         List<SessionHold> ended = new ArrayList<>();
         mutex.run(() -> {
-            hasEnded = true;
-            changed.signalAll();
+            lifetime.end();
+            wakeUp.release();
+            announceChange();
             // Closing counts as a release, so such a session must expire.
             boolean owesDelay = holds.stream().anyMatch(this::owesDelay);
             holds.forEach(hold -> hold.lose(cause));
@@ -383,8 +408,8 @@ final class Session implements Runnable {
             holds.clear();
             if (handle != null) {
                 endAtCluster(handle, owesDelay);
+                handle = null;
             }
-            handle = null;
         });
         ended.forEach(HoldState::reportEnd);
     }
@@ -395,7 +420,7 @@ final class Session implements Runnable {
     }
 
     private boolean wasLost() {
-        return validity.deadline().hasPassed() && !wasEndedByCluster;
+        return lifetime.validity().deadline().hasPassed() && !wasEndedByCluster;
     }
 
     /** Closes the session. If it was lost at its deadline, the cluster is first asked to record it as expired. */
@@ -411,7 +436,7 @@ final class Session implements Runnable {
             return;
         }
         // An expiry would start the lock-delays that a close skips.
-        if (wasLost() && !client.hasCloseBegunBefore(validity.deadline()) && delayedIds.isEmpty()) {
+        if (wasLost() && !client.hasCloseBegunBefore(lifetime.validity().deadline()) && delayedIds.isEmpty()) {
             cleanups.track(cleanups.deliver(call.apply(Method.EXPIRE_SESSION).optional()).exceptionally(failure -> null)
                 .thenCompose(ignored -> cleanups.deliver(call.apply(Method.CLOSE_SESSION))));
         } else {
@@ -426,7 +451,7 @@ final class Session implements Runnable {
 
     /** Like {@link #call}, but it continues for as long as a {@link LostSession} keeps the session. */
     Call lastingCall(Method method, Deadline limit) {
-        return withHandle(new Call(client.transport, method, limit, () -> mutex.get(() -> handle == null)));
+        return withHandle(new Call(client.transport, method, limit, () -> handle == null));
     }
 
     /** Like {@link #call}, but it also ends with the client's close. */
@@ -439,7 +464,7 @@ final class Session implements Runnable {
     }
 
     private Call withHandle(Call call) {
-        return call.with("session", mutex.get(() -> handle == null ? "" : handle));
+        return call.with("session", Objects.requireNonNullElse(handle, ""));
     }
 
     private boolean refusesGrants() {
@@ -475,64 +500,54 @@ final class Session implements Runnable {
                 loss.keep();
             }
         } finally {
-            client.onSessionEnd(namespace, this);
+            client.sessions.onEnd(this);
         }
     }
 
     private void open() throws InterruptedException {
         try {
-            Reply reply = new Call(client.transport, Method.OPEN_SESSION, Deadline.never(), this::isOver)
+            Reply reply = new Call(client.transport, Method.OPEN_SESSION, Deadline.never(), this::pollOver)
                 .with("namespace", namespace).with("client_id", client.clientId).with("ttl_ms", client.ttl.toMillis())
                 .onOverQuota(this::onOpenRefused).send();
             publicId = reply.text("session_id");
-            mutex.run(() -> {
-                validity = reply.validity();
-                handle = reply.text("session");
-                changed.signalAll();
-            });
+            lifetime.begin(reply.validity());
+            handle = reply.text("session");
+            announceChange();
         } catch (LockstepException error) {
-            mutex.run(() -> openFailure = error instanceof UnavailableException ? null : error);
+            openFailure = error instanceof UnavailableException ? null : error;
             throw error;
         } catch (LinkageError error) {
-            mutex.run(() -> linkageFailure = error);
+            linkageFailure = error;
             throw error;
         }
     }
 
     private void onOpenRefused(LockstepException refusal) {
-        mutex.run(() -> {
-            openRefusal = refusal;
-            changed.signalAll();
-        });
+        openRefusal = refusal;
+        announceChange();
     }
 
     /** Waits until a third of the TTL has passed or the session is in doubt, and returns the call that renews it. */
     private Call awaitRenewal() throws InterruptedException {
-        mutex.lock();
-        try {
-            Deadline due = validity.deadline().plus(client.ttl.multipliedBy(-2).dividedBy(3));
-            while (!hasEnded && !due.hasPassed() && !validity.isInDoubt()) {
-                changed.awaitNanos(due.remaining().toNanos());
-            }
-            return call(Method.KEEP_ALIVE, validity.deadline()).persistent();
-        } finally {
-            mutex.unlock();
+        Validity validity = lifetime.validity();
+        Deadline due = validity.deadline().plus(client.ttl.multipliedBy(-2).dividedBy(3));
+        while (!pollOver() && !due.hasPassed() && !validity.isInDoubt()) {
+            wakeUp.tryAcquire(due.remaining().toNanos(), TimeUnit.NANOSECONDS);
+            wakeUp.drainPermits();
         }
+        return call(Method.KEEP_ALIVE, validity.deadline()).persistent();
     }
 
     private void keepAlive(Call call) throws InterruptedException {
         Reply reply = call.send();
         Validity renewal = reply.validity();
         long counter = reply.number("change_counter");
-        List<SessionHold> current = mutex.get(() -> {
-            if (isOver()) {
-                return List.of();
-            }
-            validity = validity.extendedBy(renewal);
-            changes = counter;
-            changed.signalAll();
-            return List.copyOf(holds);
-        });
+        if (!lifetime.extend(renewal)) {
+            return;
+        }
+        changes = counter;
+        announceChange();
+        List<SessionHold> current = holds();
         hasLaggingHold = current.stream().anyMatch(hold -> hold.checkedChanges != counter || hold.isLost());
         // A hold that may have been revoked is not extended until the cluster has confirmed it.
         if (current.stream().anyMatch(hold -> hold.checkedChanges != counter)) {
