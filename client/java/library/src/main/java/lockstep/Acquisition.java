@@ -137,14 +137,14 @@ final class Acquisition {
         }
     }
 
-    private Hold attemptHold(Session.Claim claim, Outage outage) throws InterruptedException {
-        Session session = claim.session();
+    private Hold attemptHold(Claim claim, Outage outage) throws InterruptedException {
+        Session session = claim.session;
         try {
             session.awaitReady(limit, this::onOverQuota);
             limit = wait.nextLimit();
             Call call = session.acquireCall(claim, request, limit);
             // A contended acquire that can wait is sent alone. In a batch, it would need a second request.
-            if (!claim.isContended() || wait.until().hasPassed()) {
+            if (!claim.isContended || wait.until().hasPassed()) {
                 call.batchedBy(session.acquires);
             }
             Reply grant = poll(call.reportingTo(outage));

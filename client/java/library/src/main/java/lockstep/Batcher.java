@@ -46,18 +46,21 @@ final class Batcher {
     /** The call must be sent alone, which does not count as a retry. */
     record Returned(boolean mayHaveExecuted, long delayMs) implements Result {}
 
-    private enum State { ALONE, UNSENT, SENT }
+    private enum State { WAITING, ALONE, UNSENT, SENT, LEFT }
 
     /** A first attempt. Its call must {@link #leave} exactly once. */
     final class Ticket {
-        private final long id;
+        /** Null for a release. */
+        private final Window.Place place;
         private final Supplier<String> body;
         private final CompletableFuture<Result> result = new CompletableFuture<>();
         /** Written under the mutex. */
-        private volatile State state = State.UNSENT;
+        private volatile State state = State.WAITING;
+        /** Its key among the unsent calls. Guarded by the mutex. */
+        private long order;
 
-        private Ticket(long id, Supplier<String> body) {
-            this.id = id;
+        private Ticket(Window.Place place, Supplier<String> body) {
+            this.place = place;
             this.body = body;
         }
 
@@ -78,7 +81,9 @@ final class Batcher {
                 if (state == State.ALONE) {
                     onRequestEnd();
                 } else if (state == State.UNSENT) {
-                    unsent.remove(id);
+                    unsent.remove(order);
+                } else if (state == State.WAITING) {
+                    state = State.LEFT;
                 }
                 return state == State.SENT;
             });
@@ -93,12 +98,13 @@ final class Batcher {
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
     private final Condition due = mutex.newCondition();
-    /** By request id. */
+    /** In the order of their request ids, which acquires only get when they are encoded. */
     private final TreeMap<Long, Ticket> unsent = new TreeMap<>();
     /** Whether a thread is about to take the unsent calls. */
     private boolean isCollecting;
     /** The unanswered batches and single first attempts. A long poll counts only until it is sent. */
     private int requests;
+    private long admissions;
 
     Batcher(Transport transport, Method method, AtomicInteger calls) {
         this.transport = transport;
@@ -106,23 +112,38 @@ final class Batcher {
         this.calls = calls;
     }
 
-    /** Starts a first attempt. Another thread may encode its body, when its batch is sent. */
+    /** Starts the first attempt of a release. Another thread may encode its body, when its batch is sent. */
     Ticket join(long id, Supplier<String> body) {
-        var ticket = new Ticket(id, body);
+        var ticket = new Ticket(null, body);
         calls.incrementAndGet();
-        mutex.run(() -> {
-            if (!isCollecting && !isBusy() || !transport.batchPause.allows(method)) {
-                sendAlone(ticket);
-                return;
-            }
-            unsent.put(id, ticket);
-            if (!isCollecting) {
-                startCollecting();
-            } else if (unsent.size() == CALLS_MAX) {
-                due.signal();
-            }
-        });
+        mutex.run(() -> admit(ticket, id));
         return ticket;
+    }
+
+    /** The same for an acquire, once it has its place. Its caller sleeps on until the result, if it joins a batch. */
+    Ticket join(Window.Place place, Supplier<String> body) {
+        var ticket = new Ticket(place, body);
+        calls.incrementAndGet();
+        place.admitted.thenRun(() -> mutex.run(() -> admit(ticket, admissions++)));
+        return ticket;
+    }
+
+    private void admit(Ticket ticket, long order) {
+        if (ticket.state == State.LEFT) {
+            return;
+        }
+        if (!isCollecting && !isBusy() || !transport.batchPause.allows(method)) {
+            sendAlone(ticket);
+            return;
+        }
+        ticket.state = State.UNSENT;
+        ticket.order = order;
+        unsent.put(order, ticket);
+        if (!isCollecting) {
+            startCollecting();
+        } else if (unsent.size() == CALLS_MAX) {
+            due.signal();
+        }
     }
 
     /** Whether new calls wait for the unanswered requests, so that they can share the next one. */
@@ -192,10 +213,21 @@ final class Batcher {
         try {
             byte[] request = proxy.post(method.path + "-batch", token, body.toString());
             results = send(proxyIndex, exchange, request, tickets.size());
+            leaveWindow(tickets, results);
         } finally {
             mutex.run(this::onRequestEnd);
             for (int i = 0; i < tickets.size(); i++) {
                 tickets.get(i).result.complete(results.isEmpty() ? new Returned(true, 0) : results.get(i));
+            }
+        }
+    }
+
+    /** Frees the places before the callers wake up, so that the next batch is full and starts at once. */
+    private void leaveWindow(List<Ticket> tickets, List<Result> results) {
+        for (int i = 0; i < tickets.size(); i++) {
+            Window.Place place = tickets.get(i).place;
+            if (place != null && results.get(i) instanceof Answered answered && method.isAnsweredBy(answered.reply())) {
+                place.leave();
             }
         }
     }
@@ -241,7 +273,7 @@ final class Batcher {
             body.add(call);
             tickets.add(ticket);
         }
-        tickets.forEach(ticket -> unsent.remove(ticket.id));
+        tickets.forEach(ticket -> unsent.remove(ticket.order));
         if (tickets.size() > 1) {
             requests++;
             tickets.forEach(ticket -> ticket.state = State.SENT);

@@ -14,6 +14,7 @@ import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
+import java.util.function.LongSupplier;
 import java.util.function.Supplier;
 
 /**
@@ -43,6 +44,9 @@ final class Call implements AutoCloseable {
     private Consumer<LockstepException> onOverQuota = refusal -> {};
     /** Null once the first attempt has begun. */
     private Batcher batcher;
+    /** Both are null unless the call is a session's acquire. */
+    private Window.Place place;
+    private LongSupplier requestId;
 
     private int proxyIndex;
     private int failures;
@@ -85,7 +89,14 @@ final class Call implements AutoCloseable {
         return this;
     }
 
-    /** Lets the first attempt share a request with other calls. The call needs a {@code request_id}. */
+    /** Sends nothing before the place is admitted, and reads the request id only when it sends. */
+    Call through(Window.Place windowPlace, LongSupplier id) {
+        place = windowPlace;
+        requestId = id;
+        return this;
+    }
+
+    /** Lets the first attempt share a request with other calls. The call needs a {@code request_id} or a place. */
     Call batchedBy(Batcher shared) {
         batcher = shared;
         return this;
@@ -194,11 +205,14 @@ final class Call implements AutoCloseable {
     /** Returns null at the pause, or after a failure that is worth a retry. */
     private Reply attempt(Proxy proxy, Deadline pause) throws InterruptedException {
         if (batcher != null) {
-            ticket = batcher.join(body.get("request_id").getAsLong(), this::encode);
+            ticket = place == null ? batcher.join(body.get("request_id").getAsLong(), this::encode) : batcher.join(place, this::encode);
             batcher = null;
         }
         if (ticket != null && !ticket.isAlone()) {
             return awaitBatch(pause);
+        }
+        if (place != null && !Parking.await(place.admitted, () -> whileWanted(pause))) {
+            return null;
         }
         try {
             if (exchange == null && !start(proxy, pause)) {
@@ -263,7 +277,14 @@ final class Call implements AutoCloseable {
         return wasInBatch;
     }
 
+    private void leaveWindow() {
+        if (place != null) {
+            place.leave();
+        }
+    }
+
     private void onSuccess() {
+        leaveWindow();
         timeouts = 0;
         rejections = 0;
         overQuota = null;
@@ -290,11 +311,17 @@ final class Call implements AutoCloseable {
         beginRead(proxy, waitUntil == null ? Duration.ZERO : waitUntil.min(Deadline.after(SILENCE_MAX)).remaining());
         if (read.isLongPoll()) {
             leaveBatcher();
+            if (place != null) {
+                place.onLongPoll();
+            }
         }
         return true;
     }
 
     private String encode() {
+        if (requestId != null) {
+            with("request_id", requestId.getAsLong());
+        }
         if (waitUntil != null) {
             with("wait_ms", waitUntil.min(Deadline.after(WAIT_MAX)).remaining().toMillis());
         }
@@ -413,6 +440,8 @@ final class Call implements AutoCloseable {
         if (overQuota == null) {
             proxyIndex = (proxyIndex + 1) % transport.proxies.size();
         } else {
+            // The refusal can last, and must not block the session's other acquires.
+            leaveWindow();
             onOverQuota.accept(failure);
         }
         transport.onRetry(method, proxy, failure);

@@ -10,10 +10,8 @@ import java.util.ArrayList;
 import java.util.Collections;
 import java.util.Comparator;
 import java.util.Deque;
-import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
-import java.util.Map;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.concurrent.CompletableFuture;
@@ -56,9 +54,8 @@ final class Pool {
     private final AddressOrder order;
     private final TreeSet<Waiter> waiters = new TreeSet<>(
         Comparator.comparing(Waiter::priority).thenComparingLong(Waiter::round).thenComparingLong(Waiter::arrival));
-    /** The round of each name's last ordinary waiter. A name gets one connection per round. */
-    private final Map<String, Long> lastRounds = new HashMap<>();
-    private long currentRound;
+    /** Only for ordinary waiters. */
+    private final Rounds rounds = new Rounds();
     /** The newest is last. */
     private final Deque<Connection> dialing = new ArrayDeque<>();
     private final Set<Connection> busy = new HashSet<>();
@@ -232,15 +229,11 @@ final class Pool {
 
     private void dequeue(Waiter waiter) {
         waiters.remove(waiter);
-        lastRounds.remove(waiter.name(), waiter.round());
+        rounds.leave(waiter.name(), waiter.round());
     }
 
     private Waiter enqueue(Priority priority, String name) {
-        long round = 0;
-        if (priority == Priority.ORDINARY) {
-            round = lastRounds.getOrDefault(name, currentRound) + 1;
-            lastRounds.put(name, round);
-        }
+        long round = priority == Priority.ORDINARY ? rounds.join(name) : 0;
         var waiter = new Waiter(priority, name, round, arrivals++, new CompletableFuture<>());
         waiters.add(waiter);
         dispatch();
@@ -255,7 +248,7 @@ final class Pool {
         while (!waiters.isEmpty() && idle.size() > reserve(waiters.first())) {
             Waiter waiter = waiters.first();
             dequeue(waiter);
-            currentRound = Math.max(currentRound, waiter.round());
+            rounds.onServed(waiter.round());
             // Using the newest lets a surplus expire. Renewals use the one before it, which keeps the reserve open.
             int depth = waiter.priority() == Priority.RENEWAL ? 2 : 1;
             Connection connection = idle.remove(Math.max(0, idle.size() - depth));

@@ -4,7 +4,6 @@ import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashMap;
-import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
@@ -15,6 +14,7 @@ import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Consumer;
 import java.util.function.Function;
@@ -34,24 +34,18 @@ final class Session implements Runnable {
     /** Below the cluster's limit of 1,024 holds and waits per session. */
     private static final int CLAIMS_MAX = 1_000;
 
-    /**
-     * An acquire.
-     *
-     * @param changes the session's change counter from before it was sent
-     * @param isContended whether the session already had a pending acquire of the same name, unless all are shared
-     */
-    record Claim(Session session, long id, LockRequest request, long changes, boolean isContended) {}
-
     final LockstepClient client;
     final Batcher acquires;
     final Batcher releases;
+    final Window window = new Window(this::sendBarrier);
     final String namespace;
     /** Whether it serves a single {@link Membership}, which limits its claims and decides on every release. */
     private final boolean isPrivate;
     /** The acquires, holds, and unconfirmed releases and cancels. */
     private final AtomicInteger claims = new AtomicInteger();
-    /** The ids of the claims with a lock-delay that the cluster may still have. */
-    private final Set<Long> delayedIds = ConcurrentHashMap.newKeySet();
+    /** The claims with a lock-delay that the cluster may still have. */
+    private final Set<Claim> delayed = ConcurrentHashMap.newKeySet();
+    private final AtomicLong lastId = new AtomicLong();
     private volatile String publicId;
     private volatile boolean wasEndedByCluster;
     /** Whether a hold has missed a renewal, so that it can be lost before the session is. */
@@ -77,13 +71,9 @@ final class Session implements Runnable {
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
-    private final Set<Long> pendingIds = new HashSet<>();
-    private final Map<String, Integer> pendingCountsByName = new HashMap<>();
-    /** Counts only the pending acquires that are not shared. */
-    private final Map<String, Integer> unsharedCountsByName = new HashMap<>();
+    private final PendingClaims pending = new PendingClaims();
     /** The acquires that were abandoned after the session was over. */
-    private final List<Long> deferredCancels = new ArrayList<>();
-    private long lastId;
+    private final List<Claim> deferredCancels = new ArrayList<>();
 
     Session(LockstepClient client, String namespace, boolean isPrivate) {
         this.client = client;
@@ -107,7 +97,7 @@ final class Session implements Runnable {
     private boolean pollOver() {
         if (mutex.tryLock()) {
             try {
-                if (!pendingIds.isEmpty() || !holds.isEmpty()) {
+                if (!pending.isEmpty() || !holds.isEmpty()) {
                     idleDeadline = Deadline.after(IDLE_TIMEOUT);
                 } else if (idleDeadline.hasPassed()) {
                     lifetime.end();
@@ -136,31 +126,19 @@ final class Session implements Runnable {
 
     private Claim nextClaim(LockRequest request) {
         claims.incrementAndGet();
-        pendingIds.add(++lastId);
-        boolean isContended = (request.isShared() ? unsharedCountsByName : pendingCountsByName).containsKey(request.name());
-        countPending(request, 1);
-        return new Claim(this, lastId, request, changes, isContended);
+        var claim = new Claim(this, request, changes, pending.contendWith(request));
+        pending.add(claim);
+        return claim;
     }
 
-    private void countPending(LockRequest request, int change) {
-        pendingCountsByName.merge(request.name(), change, Session::sumUnlessZero);
-        if (!request.isShared()) {
-            unsharedCountsByName.merge(request.name(), change, Session::sumUnlessZero);
-        }
-    }
-
-    private static Integer sumUnlessZero(int count, int change) {
-        return count + change == 0 ? null : count + change;
+    long nextId() {
+        return lastId.incrementAndGet();
     }
 
     /** Returns whether the claim was still pending. */
     private boolean endPending(Claim claim) {
-        boolean wasPending = pendingIds.remove(claim.id());
-        if (wasPending) {
-            idleDeadline = Deadline.after(IDLE_TIMEOUT);
-            countPending(claim.request(), -1);
-        }
-        return wasPending;
+        idleDeadline = Deadline.after(IDLE_TIMEOUT);
+        return pending.remove(claim);
     }
 
     /**
@@ -215,23 +193,22 @@ final class Session implements Runnable {
 
     /** Ends an acquire, unless it has a hold. If it may hold or await the lock, it is cancelled in the background. */
     void forget(Claim claim, boolean needsCancel) {
-        if (!mutex.get(() -> endPending(claim))) {
-            return;
-        }
-        if (needsCancel) {
-            cancel(claim.id());
+        if (!claim.isPending || !mutex.get(() -> endPending(claim))) {
+            claim.leaveWindow();
+        } else if (needsCancel) {
+            cancel(claim);
         } else {
-            delayedIds.remove(claim.id());
-            claims.decrementAndGet();
+            delayed.remove(claim);
+            onClaimEnd(claim);
         }
     }
 
-    private void cancel(long id) {
+    private void cancel(Claim claim) {
         mutex.run(() -> {
             if (isOver()) {
-                deferredCancels.add(id);
+                deferredCancels.add(claim);
             } else {
-                sendCancel(id);
+                sendCancel(claim);
             }
         });
     }
@@ -243,8 +220,13 @@ final class Session implements Runnable {
         });
     }
 
-    private void sendCancel(long id) {
-        endClaim(id, lastingCall(Method.CANCEL, Deadline.never()).with("request_id", id), Deadline.now());
+    private void sendCancel(Claim claim) {
+        endClaim(claim, lastingCall(Method.CANCEL, Deadline.never()).with("request_id", claim.id()), Deadline.now());
+    }
+
+    /** Cancels an unused id, which changes no lock. */
+    private CompletableFuture<Reply> sendBarrier() {
+        return client.transport.cleanups.deliver(call(Method.CANCEL, Deadline.never()).with("request_id", nextId()));
     }
 
     List<SessionHold> holds() {
@@ -303,16 +285,21 @@ final class Session implements Runnable {
         }
     }
 
-    /** Delivers a release or cancel. Its claim counts against the cluster's limit until then. */
-    CompletableFuture<Reply> endClaim(long id, Call call, Deadline handOver) {
+    /** Delivers a release or cancel. Its claim counts against the cluster's limit, and the window, until then. */
+    CompletableFuture<Reply> endClaim(Claim claim, Call call, Deadline handOver) {
         CompletableFuture<Reply> result = client.transport.cleanups.deliver(call, handOver);
         result.whenComplete((reply, failure) -> {
             if (failure == null) {
-                delayedIds.remove(id);
+                delayed.remove(claim);
             }
-            claims.decrementAndGet();
+            onClaimEnd(claim);
         });
         return result;
+    }
+
+    private void onClaimEnd(Claim claim) {
+        claim.leaveWindow();
+        claims.decrementAndGet();
     }
 
     /** Sends a keep-alive at once if the session is in doubt. */
@@ -373,10 +360,7 @@ final class Session implements Runnable {
     /** The waiters' own threads would be too late if the process exits after the close. */
     private void cancelPending() {
         mutex.run(() -> {
-            pendingIds.forEach(this::cancel);
-            pendingIds.clear();
-            pendingCountsByName.clear();
-            unsharedCountsByName.clear();
+            pending.removeAll().forEach(this::cancel);
             announceChange();
         });
     }
@@ -436,7 +420,7 @@ final class Session implements Runnable {
             return;
         }
         // An expiry would start the lock-delays that a close skips.
-        if (wasLost() && !client.hasCloseBegunBefore(lifetime.validity().deadline()) && delayedIds.isEmpty()) {
+        if (wasLost() && !client.hasCloseBegunBefore(lifetime.validity().deadline()) && delayed.isEmpty()) {
             cleanups.track(cleanups.deliver(call.apply(Method.EXPIRE_SESSION).optional()).exceptionally(failure -> null)
                 .thenCompose(ignored -> cleanups.deliver(call.apply(Method.CLOSE_SESSION))));
         } else {
@@ -454,13 +438,13 @@ final class Session implements Runnable {
         return withHandle(new Call(client.transport, method, limit, () -> handle == null));
     }
 
-    /** Like {@link #call}, but it also ends with the client's close. */
+    /** Like {@link #call}, but it also ends with the client's close, and waits for a place in the window. */
     Call acquireCall(Claim claim, LockRequest request, Deadline limit) {
         if (!request.lockDelay().isZero()) {
-            delayedIds.add(claim.id());
+            delayed.add(claim);
         }
-        return withHandle(new Call(client.transport, Method.ACQUIRE, limit, this::refusesGrants))
-            .with("request_id", claim.id());
+        claim.place = window.enter(request.name());
+        return withHandle(new Call(client.transport, Method.ACQUIRE, limit, this::refusesGrants)).through(claim.place, claim::id);
     }
 
     private Call withHandle(Call call) {

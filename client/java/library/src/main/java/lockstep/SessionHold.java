@@ -16,18 +16,20 @@ final class SessionHold extends HoldState {
     final LockRequest request;
     /** The change counter up to which this hold's state is known. Only the session's thread updates it. */
     long checkedChanges;
+    private final Claim claim;
     private final Session session;
     private final AtomicLong valueVersion = new AtomicLong();
     private WeakReference<Hold> handle;
     private boolean wasDiscarded;
     private volatile boolean hasWork = true;
 
-    SessionHold(Session.Claim claim, LockRequest request, Reply grant, Validity validity) {
-        super(claim.session().client, request.name(), grant, validity,
+    SessionHold(Claim claim, LockRequest request, Reply grant, Validity validity) {
+        super(claim.session.client, request.name(), grant, validity,
             grant.has("valid_ms") ? grant.validity() : Validity.unlimited(), request.lockDelay());
         this.id = claim.id();
-        this.checkedChanges = claim.changes();
-        this.session = claim.session();
+        this.checkedChanges = claim.changes;
+        this.claim = claim;
+        this.session = claim.session;
         this.request = request;
     }
 
@@ -132,7 +134,7 @@ final class SessionHold extends HoldState {
         Call call = session.lastingCall(Method.RELEASE, Deadline.never()).with("request_id", id).with("name", name())
             .with("token", token).batchedBy(session.releases);
         try {
-            Reply reply = session.endClaim(id, call, handOver).getNow(null);
+            Reply reply = session.endClaim(claim, call, handOver).getNow(null);
             return reply == null || reply.flag("released") || call.mayHaveExecuted();
         } catch (CompletionException failure) {
             if (failure.getCause() instanceof LockstepException error) {

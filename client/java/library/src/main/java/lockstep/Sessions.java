@@ -26,17 +26,17 @@ final class Sessions {
     }
 
     /** Starts an acquire. */
-    Session.Claim claim(LockRequest request) {
+    Claim claim(LockRequest request) {
         String namespace = LockstepClient.namespaceOf(request.name());
-        Session.Claim claim = claimInExisting(namespace, request);
+        Claim claim = claimInExisting(namespace, request);
         return claim != null ? claim : mutex.get(() -> {
             client.checkOpen();
-            Session.Claim retried = claimInExisting(namespace, request);
+            Claim retried = claimInExisting(namespace, request);
             if (retried != null) {
                 return retried;
             }
             var session = new Session(client, namespace, false);
-            Session.Claim first = session.claim(request);
+            Claim first = session.claim(request);
             start(session);
             return first;
         });
@@ -61,9 +61,9 @@ final class Sessions {
     }
 
     /** Uses the oldest session that has room, so that the others become idle after a peak. Returns null without any. */
-    private Session.Claim claimInExisting(String namespace, LockRequest request) {
+    private Claim claimInExisting(String namespace, LockRequest request) {
         for (Session session : in(namespace)) {
-            Session.Claim claim = session.claim(request);
+            Claim claim = session.claim(request);
             if (claim != null) {
                 return claim;
             }

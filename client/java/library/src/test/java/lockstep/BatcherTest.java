@@ -82,13 +82,13 @@ class BatcherTest {
     void readerIsContendedOnlyWhileAWriterIsPending() {
         try (var client = LockstepClient.builder(Map.of()).proxies("127.0.0.1:1").build()) {
             var session = new Session(client, "test", false);
-            assertFalse(session.claim(client.sharedLock(NAME)).isContended());
-            Session.Claim writer = session.claim(client.lock(NAME));
-            assertTrue(writer.isContended());
-            assertTrue(session.claim(client.sharedLock(NAME)).isContended());
+            assertFalse(session.claim(client.sharedLock(NAME)).isContended);
+            Claim writer = session.claim(client.lock(NAME));
+            assertTrue(writer.isContended);
+            assertTrue(session.claim(client.sharedLock(NAME)).isContended);
             session.forget(writer, false);
-            assertFalse(session.claim(client.sharedLock(NAME)).isContended());
-            assertTrue(session.claim(client.semaphore(NAME, 2)).isContended());
+            assertFalse(session.claim(client.sharedLock(NAME)).isContended);
+            assertTrue(session.claim(client.semaphore(NAME, 2)).isContended);
         }
     }
 
