@@ -227,7 +227,7 @@ final class Batcher {
         for (int i = 0; i < tickets.size(); i++) {
             Window.Place place = tickets.get(i).place;
             if (place != null && results.get(i) instanceof Answered answered && method.isAnsweredBy(answered.reply())) {
-                place.leave();
+                place.onAnswer();
             }
         }
     }

@@ -277,14 +277,10 @@ final class Call implements AutoCloseable {
         return wasInBatch;
     }
 
-    private void leaveWindow() {
-        if (place != null) {
-            place.leave();
-        }
-    }
-
     private void onSuccess() {
-        leaveWindow();
+        if (place != null) {
+            place.onAnswer();
+        }
         timeouts = 0;
         rejections = 0;
         overQuota = null;
@@ -441,7 +437,9 @@ final class Call implements AutoCloseable {
             proxyIndex = (proxyIndex + 1) % transport.proxies.size();
         } else {
             // The refusal can last, and must not block the session's other acquires.
-            leaveWindow();
+            if (place != null) {
+                place.leave();
+            }
             onOverQuota.accept(failure);
         }
         transport.onRetry(method, proxy, failure);

@@ -46,6 +46,7 @@ public final class LockstepClient implements AutoCloseable {
     final OwnHolds ownHolds = new OwnHolds();
     final Jobs jobs = new Jobs();
     final Sessions sessions = new Sessions(this);
+    final ExtraSessions extraSessions = new ExtraSessions(this);
     private final Runnable releaseThreads = Background.retainThreads();
 
     // Guarded by this mutex.

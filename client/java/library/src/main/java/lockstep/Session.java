@@ -34,12 +34,22 @@ final class Session implements Runnable {
     /** Below the cluster's limit of 1,024 holds and waits per session. */
     private static final int CLAIMS_MAX = 1_000;
 
+    enum Kind {
+        REGULAR,
+        /** Serves a single {@link Membership}, which limits its claims and decides on every release. */
+        PRIVATE,
+        /** One of the {@link ExtraSessions}. */
+        EXTRA
+    }
+
     final LockstepClient client;
+    final Kind kind;
+    /** Completes when the open has succeeded or failed. */
+    final CompletableFuture<Void> opened = new CompletableFuture<>();
     final Batcher acquires;
     final Batcher releases;
-    final Window window = new Window(this::sendBarrier);
+    final Window window = new Window(this::sendBarrier, this::onCongestion);
     final String namespace;
-    /** Whether it serves a single {@link Membership}, which limits its claims and decides on every release. */
     private final boolean isPrivate;
     /** The acquires, holds, and unconfirmed releases and cancels. */
     private final AtomicInteger claims = new AtomicInteger();
@@ -58,6 +68,10 @@ final class Session implements Runnable {
     /** Null before the open, and once the cluster need not keep the session. */
     private volatile String handle;
     private volatile Deadline idleDeadline = Deadline.after(IDLE_TIMEOUT);
+    /** Null before the first claim. */
+    private volatile Deadline lastClaim;
+    private volatile boolean hasStoppedClaims;
+    private volatile boolean isRetired;
     private volatile long changes;
     private volatile LockstepException openFailure;
     /** The open needed a missing class or method, as with an unsupported Gson. Another session would fail too. */
@@ -75,13 +89,14 @@ final class Session implements Runnable {
     /** The acquires that were abandoned after the session was over. */
     private final List<Claim> deferredCancels = new ArrayList<>();
 
-    Session(LockstepClient client, String namespace, boolean isPrivate) {
+    Session(LockstepClient client, String namespace, Kind kind) {
         this.client = client;
         var firstAttempts = new AtomicInteger();
         this.acquires = new Batcher(client.transport, Method.ACQUIRE, firstAttempts);
         this.releases = new Batcher(client.transport, Method.RELEASE, firstAttempts);
         this.namespace = namespace;
-        this.isPrivate = isPrivate;
+        this.kind = kind;
+        this.isPrivate = kind == Kind.PRIVATE;
     }
 
     String publicId() {
@@ -109,9 +124,42 @@ final class Session implements Runnable {
         return isOver();
     }
 
-    /** Starts an acquire, or returns null if the session is private, full or over. Pass it to {@link #forget}. */
+    /** Whether it serves the client's new acquires, at least when it is open and has room. */
+    boolean takesClaims() {
+        return !isPrivate && !hasStoppedClaims && !isOver();
+    }
+
+    boolean hasRoom() {
+        return takesClaims() && claims.get() < CLAIMS_MAX && (kind != Kind.EXTRA || handle != null);
+    }
+
+    boolean hasClaimedWithin(Duration time) {
+        return lastClaim != null && !lastClaim.plus(time).hasPassed();
+    }
+
+    void stopClaims() {
+        hasStoppedClaims = true;
+    }
+
+    /** Closes the session as soon as it has no claim. It must have stopped taking them. */
+    void retire() {
+        isRetired = true;
+        mutex.run(() -> {
+            if (claims.get() == 0) {
+                end(HoldState.NOT_RENEWED);
+            }
+        });
+    }
+
+    private void onCongestion() {
+        if (!isPrivate) {
+            client.extraSessions.onCongestion(namespace);
+        }
+    }
+
+    /** Starts an acquire, or returns null unless the session {@link #hasRoom}. Pass it to {@link #forget}. */
     Claim claim(LockRequest request) {
-        return mutex.get(() -> isPrivate || claims.get() >= CLAIMS_MAX || isOver() ? null : nextClaim(request));
+        return mutex.get(() -> hasRoom() ? nextClaim(request) : null);
     }
 
     /** Like {@link #claim}, for the owner of a private session. Throws if the session is over. */
@@ -126,6 +174,7 @@ final class Session implements Runnable {
 
     private Claim nextClaim(LockRequest request) {
         claims.incrementAndGet();
+        lastClaim = Deadline.now();
         var claim = new Claim(this, request, changes, pending.contendWith(request));
         pending.add(claim);
         return claim;
@@ -299,7 +348,9 @@ final class Session implements Runnable {
 
     private void onClaimEnd(Claim claim) {
         claim.leaveWindow();
-        claims.decrementAndGet();
+        if (claims.decrementAndGet() == 0 && isRetired) {
+            retire();
+        }
     }
 
     /** Sends a keep-alive at once if the session is in doubt. */
@@ -484,6 +535,7 @@ final class Session implements Runnable {
                 loss.keep();
             }
         } finally {
+            client.extraSessions.endTerm(this);
             client.sessions.onEnd(this);
         }
     }
@@ -499,14 +551,23 @@ final class Session implements Runnable {
             announceChange();
         } catch (LockstepException error) {
             openFailure = error instanceof UnavailableException ? null : error;
+            if (kind == Kind.EXTRA && openFailure != null) {
+                client.extraSessions.onRefusal();
+            }
             throw error;
         } catch (LinkageError error) {
             linkageFailure = error;
             throw error;
+        } finally {
+            opened.complete(null);
         }
     }
 
     private void onOpenRefused(LockstepException refusal) {
+        if (kind == Kind.EXTRA) {
+            throw refusal;
+        }
+        client.extraSessions.onRefusal();
         openRefusal = refusal;
         announceChange();
     }

@@ -35,7 +35,7 @@ final class Sessions {
             if (retried != null) {
                 return retried;
             }
-            var session = new Session(client, namespace, false);
+            var session = new Session(client, namespace, Session.Kind.REGULAR);
             Claim first = session.claim(request);
             start(session);
             return first;
@@ -46,8 +46,13 @@ final class Sessions {
     Session openPrivate(String name) {
         return mutex.get(() -> {
             client.checkOpen();
-            return start(new Session(client, LockstepClient.namespaceOf(name), true));
+            return start(new Session(client, LockstepClient.namespaceOf(name), Session.Kind.PRIVATE));
         });
+    }
+
+    /** Returns null if the client is closed. */
+    Session openExtra(String namespace) {
+        return mutex.get(() -> client.isClosed() ? null : start(new Session(client, namespace, Session.Kind.EXTRA)));
     }
 
     void onEnd(Session session) {
@@ -60,15 +65,31 @@ final class Sessions {
         });
     }
 
-    /** Uses the oldest session that has room, so that the others become idle after a peak. Returns null without any. */
+    /** Returns null if no session has room. */
     private Claim claimInExisting(String namespace, LockRequest request) {
-        for (Session session : in(namespace)) {
+        for (Session session = choose(namespace); session != null; session = choose(namespace)) {
             Claim claim = session.claim(request);
             if (claim != null) {
                 return claim;
             }
         }
         return null;
+    }
+
+    /** Prefers the oldest session with a free place, so that the others become idle after a peak, or else the shortest queue. */
+    private Session choose(String namespace) {
+        Session best = null;
+        for (Session session : in(namespace)) {
+            if (session.hasRoom()) {
+                if (session.window.load() < Window.PLACES) {
+                    return session;
+                }
+                if (best == null || session.window.load() < best.window.load()) {
+                    best = session;
+                }
+            }
+        }
+        return best;
     }
 
     private Session start(Session session) {

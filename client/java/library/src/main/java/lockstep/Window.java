@@ -1,5 +1,6 @@
 package lockstep;
 
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.HashSet;
@@ -17,6 +18,7 @@ import java.util.function.Supplier;
  */
 final class Window {
     static final int PLACES = 64;
+    private static final Duration CONGESTION_MIN = Duration.ofMillis(250);
 
     /** One acquire's place, which it may have to wait for. */
     final class Place {
@@ -42,7 +44,17 @@ final class Window {
             }
         }
 
-        /** The cluster has answered the acquire or its cancel, or it will not be sent. Later calls do nothing. */
+        /** Like {@link #leave}, after the cluster has answered the acquire. */
+        void onAnswer() {
+            if (!hasLeft) {
+                leave();
+                if (pollCongestion()) {
+                    onCongestion.run();
+                }
+            }
+        }
+
+        /** The acquire is refused or cancelled, or will not be sent. Later calls do nothing. */
         void leave() {
             if (!hasLeft) {
                 update(() -> remove(this));
@@ -51,6 +63,9 @@ final class Window {
     }
 
     private final Supplier<CompletableFuture<?>> barrier;
+    private final Runnable onCongestion;
+    /** The acquires that have or await a place. Written under the mutex. */
+    private volatile int load;
 
     // Guarded by this mutex.
     private final Mutex mutex = new Mutex();
@@ -61,10 +76,21 @@ final class Window {
     private int inTransit;
     private long arrivals;
     private boolean hasBarrier;
+    /** Since when acquires have been waiting, and others have been answered, without a break. It may be null. */
+    private Deadline congestedSince;
+    private Deadline lastAnswer = Deadline.now();
 
-    /** {@code barrier} starts a request that goes through the cell's log, as an acquire does. */
-    Window(Supplier<CompletableFuture<?>> barrier) {
+    /**
+     * {@code barrier} starts a request that goes through the cell's log, as an acquire does. {@code onCongestion} runs
+     * every 250 ms while the window stays full although acquires are being answered.
+     */
+    Window(Supplier<CompletableFuture<?>> barrier, Runnable onCongestion) {
         this.barrier = barrier;
+        this.onCongestion = onCongestion;
+    }
+
+    int load() {
+        return load;
     }
 
     /** Queues an acquire, which must {@link Place#leave} in any case. */
@@ -90,6 +116,10 @@ final class Window {
                 inTransit++;
                 admitted.add(place);
             }
+            load = inTransit + waiting.size();
+            if (waiting.isEmpty()) {
+                congestedSince = null;
+            }
             if (hasBarrier || waiting.isEmpty() || longPolls.isEmpty()) {
                 return List.of();
             }
@@ -103,6 +133,22 @@ final class Window {
                 unconfirmed.forEach(this::remove);
             }));
         }
+    }
+
+    /** Records an answer, and returns whether a report is due. */
+    private boolean pollCongestion() {
+        return load > PLACES && mutex.get(() -> {
+            Deadline now = Deadline.now();
+            if (congestedSince == null || lastAnswer.plus(CONGESTION_MIN).isBefore(now)) {
+                congestedSince = now;
+            }
+            lastAnswer = now;
+            boolean isDue = congestedSince.plus(CONGESTION_MIN).isBefore(now);
+            if (isDue) {
+                congestedSince = now;
+            }
+            return isDue;
+        });
     }
 
     private void remove(Place place) {

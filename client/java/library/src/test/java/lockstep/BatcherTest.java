@@ -81,7 +81,7 @@ class BatcherTest {
     @Test
     void readerIsContendedOnlyWhileAWriterIsPending() {
         try (var client = LockstepClient.builder(Map.of()).proxies("127.0.0.1:1").build()) {
-            var session = new Session(client, "test", false);
+            var session = new Session(client, "test", Session.Kind.REGULAR);
             assertFalse(session.claim(client.sharedLock(NAME)).isContended);
             Claim writer = session.claim(client.lock(NAME));
             assertTrue(writer.isContended);
