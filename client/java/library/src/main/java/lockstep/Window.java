@@ -18,6 +18,8 @@ import java.util.function.Supplier;
  */
 final class Window {
     static final int PLACES = 64;
+    /** A few long polls are usually for free locks, and their replies prove more than a barrier. */
+    private static final int BARRIER_POLLS_MIN = PLACES / 4;
     private static final Duration CONGESTION_MIN = Duration.ofMillis(250);
 
     /** One acquire's place, which it may have to wait for. */
@@ -120,7 +122,7 @@ final class Window {
             if (waiting.isEmpty()) {
                 congestedSince = null;
             }
-            if (hasBarrier || waiting.isEmpty() || longPolls.isEmpty()) {
+            if (hasBarrier || waiting.isEmpty() || longPolls.size() < BARRIER_POLLS_MIN) {
                 return List.of();
             }
             hasBarrier = true;
