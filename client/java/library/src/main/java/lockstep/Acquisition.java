@@ -33,6 +33,11 @@ final class Acquisition {
         Deadline nextLimit() {
             return Deadline.after(STEP_TIMEOUT).max(limitMin).min(limitMax);
         }
+
+        /** Whether the time for all steps is over, although the cluster answered one of them just now. */
+        boolean hasRunOutSoonAfter(Deadline answer) {
+            return limitMax.hasPassed() && limitMax.isBefore(answer.plus(STEP_TIMEOUT));
+        }
     }
 
     private final LockstepClient client;

@@ -118,16 +118,27 @@ public final class LockSetRequest {
                 }
             }
             return Optional.of(new HoldSet(taken, group));
-        } catch (InterruptedException | UnavailableException error) {
-            // The caller must not wait for a cluster that may be down.
-            HoldSet.release(taken, Deadline.now());
-            taken.clear();
+        } catch (InterruptedException error) {
+            abandon(taken);
             throw error;
+        } catch (UnavailableException error) {
+            boolean wasAnswering = error.getCause() == null && !taken.isEmpty()
+                && wait.hasRunOutSoonAfter(taken.get(taken.size() - 1).state.granted);
+            String message = "acquired " + taken.size() + " of " + requests.size() + " locks in the time allowed; "
+                + (wasAnswering ? "they are taken one at a time, so allow more time or take fewer" : error.getMessage());
+            abandon(taken);
+            throw new UnavailableException(message, error.getCause());
         } finally {
             if (taken.size() < requests.size()) {
                 HoldSet.release(taken, wait.nextLimit());
             }
         }
+    }
+
+    /** The caller must not wait for a cluster that may be down. */
+    private static void abandon(List<Hold> taken) {
+        HoldSet.release(taken, Deadline.now());
+        taken.clear();
     }
 
     private LockSetRequest with(Function<LockRequest, LockRequest> change) {

@@ -9,6 +9,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.net.URI;
+import java.time.Duration;
 import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
@@ -57,6 +58,20 @@ class HoldSetTest {
         client.close();
         relay.close();
         Validity.wallClock = wallClock;
+    }
+
+    @Test
+    void setThatOutlastsItsTimeoutCountsItsLocks() throws Exception {
+        client.lock(first).acquire().close();
+        relay.delayMs = 5;
+        var set = client.locks(IntStream.range(0, 1_000).mapToObj(index -> prefix + "/" + index).toList());
+        String message = assertThrows(UnavailableException.class, () -> set.acquire(Duration.ofMillis(100))).getMessage();
+        assertTrue(message.matches("acquired [1-9]\\d* of 1000 locks.*"), message);
+        assertFalse(message.contains("no answer"), message);
+        relay.isFrozen = true;
+        message = assertThrows(UnavailableException.class, () -> set.acquire(Duration.ofMillis(100))).getMessage();
+        relay.isFrozen = false;
+        assertTrue(message.contains("acquired 0 of 1000 locks") && message.contains("no answer"), message);
     }
 
     @Test
