@@ -75,7 +75,7 @@ final class Tls {
                     + "name that the certificate lists";
             } else if (CERTIFICATE_ALERT.matcher(message).find()) {
                 return "rejected this client's certificate; set LOCKSTEP_TLS_CERT and LOCKSTEP_TLS_KEY to an unexpired "
-                    + "one from the cluster's CA";
+                    + "one from the cluster's CA that has a subject alternative name";
             } else if (message.toLowerCase(Locale.ROOT).contains("unrecognized ssl message")) {
                 return "does not use TLS; " + Proxy.PORT_HINT + ". If the proxy is meant to use plaintext, unset the "
                     + "LOCKSTEP_TLS_* variables";

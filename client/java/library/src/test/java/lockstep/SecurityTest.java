@@ -15,6 +15,8 @@ import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import lockstep.testing.TestServer;
@@ -56,9 +58,10 @@ class SecurityTest {
             """.formatted(endpoint, ReadmeTest.freePort(), proxy));
         Files.writeString(directory.resolve("policy.toml"), """
             principals."token:shop".tokens = ["%s"]
-            namespaces.shop.lock = ["token:shop"]
+            principals."token:small" = { tokens = ["%s"], max_sessions = 2 }
+            namespaces.shop.lock = ["token:shop", "token:small"]
             namespaces.full = { lock = ["token:shop"], max_locks = 0 }
-            """.formatted(run("token create shop.token")));
+            """.formatted(run("token create shop.token"), run("token create small.token")));
         token = Files.readString(directory.resolve("shop.token"));
         node = lockstep("serve --config node.toml");
         String options = " --timeout 30s --endpoints " + endpoint
@@ -134,6 +137,41 @@ class SecurityTest {
                 assertTrue(error.getMessage().endsWith("max_locks = 0 (QUOTA_EXCEEDED)"), error.getMessage());
             }
         }
+    }
+
+    @Test
+    void refusedExtraSessionFailsNoCallerAndHandsTheQuotaBack() throws Exception {
+        var settings = trusting(Map.of()).tokenFile(directory.resolve("small.token")).ttl(ofSeconds(60));
+        try (var relay = new Relay(proxy);
+             var other = settings.build();
+             var client = settings.proxies(relay.address()).build();
+             var warnings = new LoggedWarnings()) {
+            relay.delayMs = 10;
+            Set<String> sessions = ConcurrentHashMap.newKeySet();
+            var callers = new Callers(500, index -> {
+                try (var hold = client.lock("/ls/shop/quota" + index).acquire()) {
+                    sessions.add(hold.session());
+                }
+            });
+            try (callers) {
+                Callers.await("an extra session", () -> sessions.size() == 2);
+                Callers.await("its close", () -> client.sessions().size() == 1);
+                Thread.sleep(1_000);
+                assertEquals(2, sessions.size());
+                assertEquals(List.of(), warnings.containing("max_sessions"));
+                other.lock("/ls/shop/quota").acquire(ofSeconds(10)).close();
+            }
+        }
+    }
+
+    @Test
+    void certificateWithoutAnAlternativeNameGetsAHint() throws Exception {
+        String command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop -days 1 "
+            + "-CA certs/ca.crt -CAkey certs/ca.key -keyout nameless.key -out nameless.crt "
+            + "-addext basicConstraints=CA:FALSE -addext extendedKeyUsage=clientAuth";
+        assertEquals(0, new ProcessBuilder(command.split(" ")).directory(directory.toFile()).start().waitFor());
+        fails("TLS", "subject alternative name",
+            trusting(Map.of()).tlsCertificate(directory.resolve("nameless.crt"), directory.resolve("nameless.key")));
     }
 
     @Test
