@@ -50,6 +50,13 @@ final class Arguments {
         return id;
     }
 
+    /** The error omits the text, which may be a secret in the wrong variable. */
+    static String clusterId(String setting, String id) {
+        require(id.matches("[0-9a-fA-F]{32}") && !id.matches("0+"),
+            setting + ": expected a cluster id of 32 hexadecimal digits, as in `lockstep status --json`");
+        return id;
+    }
+
     static String prefix(String path) {
         return path("a prefix", path, PREFIX, "be /ls/<namespace> or a path below it");
     }

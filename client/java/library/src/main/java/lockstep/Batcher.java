@@ -301,6 +301,10 @@ final class Batcher {
             return fail(count, new Failed(proxyIndex, new SocketTimeoutException("no response")));
         }
         proxy.onReply();
+        if (response.hasReason(Reason.WRONG_CLUSTER)) {
+            proxy.recovery.onWrongCluster(exchange);
+            return Collections.nCopies(count, new Answered(proxyIndex, exchange.connection, response));
+        }
         List<Reply> replies = split(response);
         if (replies.stream().anyMatch(reply -> reply.isProxyError() && reply.suggestsAnotherProxy())) {
             proxy.recovery.onUnavailable(exchange);

@@ -373,7 +373,9 @@ final class Call implements AutoCloseable {
         }
         // The cluster may have denied a replaced certificate, which the open connections still present.
         boolean wasOutdated = error.hasReason(Reason.UNAUTHENTICATED) && proxy.pool.retireOutdated(connection);
-        if (exchange != null && reply.suggestsAnotherProxy()) {
+        if (exchange != null && reply.hasReason(Reason.WRONG_CLUSTER)) {
+            proxy.recovery.onWrongCluster(takeExchange());
+        } else if (exchange != null && reply.suggestsAnotherProxy()) {
             proxy.recovery.onUnavailable(takeExchange());
         }
         close();

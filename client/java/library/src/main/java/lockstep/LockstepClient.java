@@ -87,7 +87,7 @@ public final class LockstepClient implements AutoCloseable {
      * Starts a configuration with defaults from the given variables, instead of the process's environment.
      *
      * @param environment any of {@code LOCKSTEP_PROXY} (comma-separated; default {@code 127.0.0.1:7410}),
-     *     {@code LOCKSTEP_KEEP_PROXY_ORDER} ({@code true} or {@code false}),
+     *     {@code LOCKSTEP_KEEP_PROXY_ORDER} ({@code true} or {@code false}), {@code LOCKSTEP_CLUSTER_ID},
      *     {@code LOCKSTEP_TLS_CA}, {@code LOCKSTEP_TLS_CERT}, {@code LOCKSTEP_TLS_KEY}, and {@code LOCKSTEP_TOKEN_FILE}
      *     or else {@code LOCKSTEP_AUTH_TOKEN}
      * @return the builder
@@ -414,6 +414,7 @@ public final class LockstepClient implements AutoCloseable {
     public static final class Builder {
         private List<String> proxies;
         private boolean keepsProxyOrder;
+        private String clusterId;
         private Path ca;
         private Path cert;
         private Path key;
@@ -432,6 +433,7 @@ public final class LockstepClient implements AutoCloseable {
             Arguments.require(keepsOrder.matches("|true|false"),
                 "LOCKSTEP_KEEP_PROXY_ORDER must be true or false, got " + Arguments.quote(keepsOrder));
             keepsProxyOrder = keepsOrder.equals("true");
+            clusterId = environment.getOrDefault("LOCKSTEP_CLUSTER_ID", "");
             ca = path(environment, "LOCKSTEP_TLS_CA");
             cert = path(environment, "LOCKSTEP_TLS_CERT");
             key = path(environment, "LOCKSTEP_TLS_KEY");
@@ -460,6 +462,17 @@ public final class LockstepClient implements AutoCloseable {
          */
         public Builder keepProxyOrder(boolean keep) {
             keepsProxyOrder = keep;
+            return this;
+        }
+
+        /**
+         * Names the cluster that the client expects. A proxy of another cluster executes nothing, and counts as failed.
+         *
+         * @param id 32 hexadecimal digits, as in {@code lockstep status --json}
+         * @return this builder
+         */
+        public Builder clusterId(String id) {
+            clusterId = Arguments.clusterId("clusterId", id);
             return this;
         }
 
@@ -589,7 +602,10 @@ public final class LockstepClient implements AutoCloseable {
             if (!keepsProxyOrder) {
                 Collections.shuffle(ordered);
             }
-            List<Proxy> parsed = ordered.stream().map(address -> new Proxy(address, tls, keepsProxyOrder)).toList();
+            if (!clusterId.isEmpty()) {
+                Arguments.clusterId("LOCKSTEP_CLUSTER_ID", clusterId);
+            }
+            List<Proxy> parsed = ordered.stream().map(address -> new Proxy(address, tls, keepsProxyOrder, clusterId)).toList();
             Supplier<String> bearer = bearer();
             for (Proxy proxy : parsed) {
                 Arguments.require(bearer == null || proxy.isEncrypted() || proxy.isLoopback(),

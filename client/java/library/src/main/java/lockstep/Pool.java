@@ -133,12 +133,23 @@ final class Pool {
             List<Connection> taken = removeUnused(other -> other.address.equals(address) && other.since.isBefore(since));
             Collections.reverse(taken);
             busy.addAll(taken);
-            if (!taken.isEmpty() && dialPauseEnd.hasPassed()) {
-                dialPauseEnd = Deadline.after(DIAL_PAUSE);
-                Background.at(dialPauseEnd, () -> lock.run(this::dispatch));
+            if (!taken.isEmpty()) {
+                beginDialPause(DIAL_PAUSE);
             }
             return taken;
         });
+    }
+
+    /** Delays new connections, unless they are delayed already. */
+    void pauseDials(Duration time) {
+        lock.post(() -> beginDialPause(time));
+    }
+
+    private void beginDialPause(Duration time) {
+        if (dialPauseEnd.hasPassed()) {
+            dialPauseEnd = Deadline.after(time);
+            Background.at(dialPauseEnd, () -> lock.post(this::dispatch));
+        }
     }
 
     void put(Connection connection) {

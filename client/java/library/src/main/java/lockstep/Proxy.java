@@ -28,6 +28,8 @@ final class Proxy {
     final Recovery recovery;
     final boolean hasTlsFiles;
     private final String host;
+    /** Empty if any cluster will do. */
+    private final String clusterId;
     private final AtomicBoolean isProbing = new AtomicBoolean();
     /** The time of the latest reply, or the end of the latest probe. */
     private volatile Deadline lastChecked = Deadline.now();
@@ -37,7 +39,8 @@ final class Proxy {
     private volatile boolean isUnready;
 
     /** Parses {@code host:port} or a URL. The address must have passed {@link #refuseCredentials}. */
-    Proxy(String address, Supplier<SSLSocketFactory> tls, boolean keepsOrder) {
+    Proxy(String address, Supplier<SSLSocketFactory> tls, boolean keepsOrder, String clusterId) {
+        this.clusterId = clusterId;
         boolean isTls = tls != null;
         String expected = EXPECTED + (SIGN_OF_ADDRESS.matcher(address).find() ? ", got " + Arguments.quote(address) : "");
         // URI rejects a double quote, but allows these in a path.
@@ -85,6 +88,7 @@ final class Proxy {
     byte[] post(String path, String token, String json) {
         String request = head("POST", "v1/" + path)
             + (token == null ? "" : "authorization: Bearer " + token + "\r\n")
+            + (clusterId.isEmpty() ? "" : "lockstep-cluster-id: " + clusterId + "\r\n")
             + "content-type: application/json\r\ncontent-length: " + json.getBytes(UTF_8).length + "\r\n\r\n" + json;
         return request.getBytes(UTF_8);
     }

@@ -25,6 +25,7 @@ enum Reason {
     UNAUTHENTICATED,
     UNAVAILABLE,
     UNSUPPORTED,
+    WRONG_CLUSTER,
 
     /** Any other reason of the proxy's, which may be newer than this library. */
     OTHER;

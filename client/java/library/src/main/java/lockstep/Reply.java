@@ -44,7 +44,7 @@ record Reply(int status, String raw, JsonObject body, Validity sent) {
     }
 
     boolean isRetryable() {
-        return status >= 500 || status == 408 || status == 429;
+        return status >= 500 || status == 408 || status == 429 || hasReason(Reason.WRONG_CLUSTER);
     }
 
     /** For a failure: whether another proxy may do better. */

@@ -178,7 +178,7 @@ public final class TestServer implements AutoCloseable {
 
     private ProcessBuilder command(String... arguments) {
         var command = new ProcessBuilder(Stream.concat(Stream.of(binary), Stream.of(arguments)).toList());
-        command.environment().keySet().removeIf(name -> name.matches("LOCKSTEP_(TLS_.*|TOKEN_FILE|AUTH_TOKEN)"));
+        command.environment().keySet().removeIf(name -> name.matches("LOCKSTEP_(TLS_.*|TOKEN_FILE|AUTH_TOKEN|CLUSTER_ID)"));
         return command;
     }
 
