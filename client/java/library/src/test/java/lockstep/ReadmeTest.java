@@ -1,6 +1,7 @@
 package lockstep;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.google.gson.Gson;
@@ -13,16 +14,23 @@ import java.net.URL;
 import java.net.URLClassLoader;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Semaphore;
+import java.util.function.Function;
 import java.util.regex.Pattern;
 import javax.tools.ToolProvider;
+import lockstep.testing.FakeServer;
 import lockstep.testing.TestServer;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.io.TempDir;
+import reactor.core.publisher.Mono;
+import reactor.core.publisher.Sinks;
 
 /** Compiles and runs every program in the README, and compiles those of the migration guide. */
 @Timeout(value = 120, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
@@ -55,8 +63,8 @@ class ReadmeTest {
             arguments.add(Files.writeString(source, program.group(1)).toString());
         }
         assertEquals(
-            List.of("Import", "Transfer", "Scheduler", "Follower", "Orders", "Router", "Deploy", "Secured", "ReportTest",
-                "ImportTest"),
+            List.of("Import", "Transfer", "Reactive", "Scheduler", "Follower", "Orders", "Router", "Deploy", "Secured",
+                "ReportTest", "ImportTest"),
             names);
         assertEquals(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, arguments.toArray(String[]::new)));
     }
@@ -72,6 +80,46 @@ class ReadmeTest {
             assertPrintsFence(java("Import", server.proxy()));
             assertPrintsFence(java("Transfer", server.proxy()));
             assertPrintsFence(java("Deploy", server.proxy()));
+        }
+    }
+
+    @Test
+    void reactorTimeoutLeaksNoLock() throws Exception {
+        var grants = new Semaphore(0);
+        var mayReturn = new Semaphore(0);
+        var lateGrant = new Listener() {
+            @Override
+            public void onAcquire(String name, Duration waited, Exception error) {
+                grants.release();
+                mayReturn.acquireUninterruptibly();
+            }
+        };
+        try (var server = FakeServer.start();
+             var client = server.clientBuilder().listener(lateGrant).build();
+             var rival = server.clientBuilder().build();
+             var loader = new URLClassLoader(new URL[] {directory.toUri().toURL()}, getClass().getClassLoader())) {
+            String name = "/ls/shop/reactive";
+            var withLock = loader.loadClass("Reactive").getMethod("withLock", LockRequest.class, Function.class);
+            Function<Hold, Mono<String>> endless = hold -> Mono.never();
+            var locked = (Mono<?>) withLock.invoke(null, client.lock(name), endless);
+            // The timeout comes first between the grant and the return of the acquire, and then during the work.
+            for (boolean isWorking : List.of(false, true)) {
+                Sinks.One<String> timeout = Sinks.one();
+                var result = locked.timeout(timeout.asMono()).toFuture();
+                grants.acquire();
+                if (isWorking) {
+                    mayReturn.release();
+                    assertThrows(LockBusyException.class, () -> rival.lock(name).acquire(Duration.ofMillis(300)));
+                }
+                timeout.tryEmitValue("now");
+                assertThrows(ExecutionException.class, result::get);
+                mayReturn.release(isWorking ? 0 : 1);
+                rival.lock(name).acquire(Duration.ofSeconds(5)).close();
+            }
+            mayReturn.release();
+            Function<Hold, Mono<String>> brief = hold -> Mono.just(hold.name());
+            assertEquals(name, ((Mono<?>) withLock.invoke(null, client.lock(name), brief)).block());
+            assertEquals(0, rival.get(name).holderCount());
         }
     }
 
