@@ -36,6 +36,11 @@ export interface ClientOptions {
   callTimeoutMs?: number;
   /** A label of up to 128 bytes that operators and other clients see. Default: `hostname/pid`. */
   clientId?: string;
+  /**
+   * The `cluster` field of `lockstep status --json`. A proxy of another cluster then executes no call, and counts as
+   * failed. Default: `LOCKSTEP_CLUSTER_ID`, or any cluster.
+   */
+  clusterId?: string;
   /** Enables TLS, as does an `https://` proxy or any `LOCKSTEP_TLS_*` file. */
   tls?: TlsOptions;
   /** A bearer token. It needs TLS, except on loopback. Default: `LOCKSTEP_AUTH_TOKEN`, if no token file is set. */
@@ -71,6 +76,7 @@ export interface Settings {
   keepProxyOrder: boolean;
   ttlMs: number;
   clientId: string;
+  clusterId: string | undefined;
   logger: Logger;
   listener: Listener;
   credentials: Credentials;
@@ -85,6 +91,7 @@ const KEYS = [
   "ttlMs",
   "callTimeoutMs",
   "clientId",
+  "clusterId",
   "tls",
   "token",
   "tokenFile",
@@ -110,6 +117,7 @@ export function resolveSettings(options: ClientOptions): Settings {
   checkRange("callTimeoutMs", callTimeoutMs, 1, 3_600_000);
   checkListener(listener);
   checkText("clientId", clientId, 128);
+  const clusterId = parseClusterId(options.clusterId ?? (env.LOCKSTEP_CLUSTER_ID || undefined));
   if (typeof logger?.warn !== "function") throw invalid("logger", "an object with a warn method", logger);
 
   const guardedLogger = guardLogger(logger);
@@ -128,6 +136,7 @@ export function resolveSettings(options: ClientOptions): Settings {
     keepProxyOrder,
     ttlMs,
     clientId,
+    clusterId,
     logger: guardedLogger,
     listener,
     credentials,
@@ -152,6 +161,14 @@ function guardLogger(logger: Logger): Logger {
 function parseKeepProxyOrder(text: string): boolean {
   if (text !== "true" && text !== "false") throw invalid("LOCKSTEP_KEEP_PROXY_ORDER", "true or false", text);
   return text === "true";
+}
+
+function parseClusterId(id: unknown): string | undefined {
+  if (id === undefined) return undefined;
+  if (typeof id === "string" && /^(?!0+$)[0-9a-f]{32}$/i.test(id)) return id.toLowerCase();
+  throw new InvalidArgumentError(
+    "clusterId (LOCKSTEP_CLUSTER_ID): expected a cluster id of 32 hexadecimal digits, as in `lockstep status --json`",
+  );
 }
 
 function parseProxies(list: string, usesTls: boolean): URL[] {

@@ -208,12 +208,13 @@ export class Transport {
     this.#candidates.resolveUnknown();
     attempt.peer = attempt.endpoint.peers[0] ?? (await scope.race(attempt.endpoint.firstPeer(timeoutMs)));
     scope.throwIfAborted();
-    const { credentials } = this.settings;
+    const { credentials, clusterId } = this.settings;
     credentials.refresh();
     const { isControl, isUrgent, mayBorrow } = METHODS[method];
     attempt.exchange = new Exchange({
       path: `/v1/${method}`,
       token: credentials.token,
+      clusterId,
       body: () => {
         attempt.sentAt = now();
         return JSON.stringify(typeof body === "function" ? body() : body);
@@ -261,7 +262,7 @@ export class Transport {
       call.scope.unsubscribe(exchange.fail);
     }
     call.scope.throwIfAborted();
-    if (call.options.isOptional && isVerdict(exchange?.status ?? 0)) throw failure;
+    if (call.options.isOptional && isVerdict(failure, exchange?.status ?? 0)) throw failure;
     call.batcher = undefined;
     const response = failure instanceof RepeatAloneError ? failure.cause : failure;
     const problem = response instanceof Rejection ? response.problem : undefined;

@@ -8,6 +8,8 @@ import { SilenceError } from "./exchange.js";
 import { PlaintextError, Rejection } from "./response.js";
 
 const ATTEMPT_TIMEOUT_MS_MAX = 5_000;
+/** Counts as a failed proxy, because another one may serve the client's cluster. */
+const WRONG_CLUSTER = "WRONG_CLUSTER";
 const TLS_PROTOCOL_ERROR = /^ERR_SSL_|^EPROTO$/;
 const TLS_VERIFY_ERROR = /CERT|^ERR_TLS_|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|^PATH_LENGTH_EXCEEDED$/;
 /** A server sends `decrypt error` for a certificate's bad signature, and in TLS 1.2 `handshake failure` for a missing one. */
@@ -75,12 +77,13 @@ export class Attempts {
   #isFinal({ status, reason }: Problem, hasAuthenticated: boolean): boolean {
     if (this.#isPersistent) return SESSION_ENDED.includes(reason);
     if (status === 401) return !hasAuthenticated;
-    return !isTemporary(status);
+    return !isTemporary(status) && reason !== WRONG_CLUSTER;
   }
 }
 
 /** Whether a failure shows that a call is unknown or refused. The status is 0 without a response. */
-export function isVerdict(status: number): boolean {
+export function isVerdict(failure: Error, status: number): boolean {
+  if (failure instanceof Rejection && failure.problem.reason === WRONG_CLUSTER) return false;
   return status === 501 || (status !== 0 && !isTemporary(status));
 }
 

@@ -145,9 +145,9 @@ export class Batcher {
       return `{"calls":[${bodies.join(",")}]}`;
     };
     const path = `/v1/${this.#method}`;
-    const { token, timeoutMs } = first.exchange.request;
+    const { token, clusterId, timeoutMs } = first.exchange.request;
     const { isControl, isUrgent } = METHODS[this.#method];
-    const batch = new Exchange({ path, token, body, isControl, isUrgent, pollMs: 0, timeoutMs });
+    const batch = new Exchange({ path, token, clusterId, body, isControl, isUrgent, pollMs: 0, timeoutMs });
     collection.batch = batch;
     this.#start(peer, batch, true);
     this.#closed.subscribe(batch.fail);

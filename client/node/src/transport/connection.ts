@@ -11,6 +11,8 @@ const IDLE_MS_MAX = 25_000;
 const STREAMS_MAX = 1_024;
 /** A control connection with this many requests is no longer lent. */
 const LENDING_REQUESTS_MAX = 4;
+/** The status with which a proxy of another cluster refuses a call. */
+const MISDIRECTED = 421;
 /** The default of 10 MB resets streams in a burst of large replies. */
 const HTTP2_MEMORY_MB = 256;
 
@@ -19,6 +21,7 @@ export interface Owner {
   onReceived(): void;
   /** The connection has become able or unable to take a request. */
   onChange(connection: Connection): void;
+  onMisdirected(connection: Connection): void;
   onSilent(): void;
 }
 
@@ -99,6 +102,12 @@ export abstract class Connection {
     if (this.exchanges.size === 0) this.retire();
   }
 
+  protected onResponse(exchange: Exchange, status = 0, contentType = ""): void {
+    exchange.status = status;
+    exchange.contentType = contentType;
+    if (status === MISDIRECTED) this.owner.onMisdirected(this);
+  }
+
   protected onFinished(exchange: Exchange): void {
     if (!exchange.hasEnded) exchange.fail(new Error("the connection was closed"));
     this.exchanges.delete(exchange);
@@ -138,8 +147,7 @@ export class Http1Connection extends Connection {
     exchange.withdraw = () => request.destroy();
     request.on("response", (response) => {
       this.owner.onReceived();
-      exchange.status = response.statusCode ?? 0;
-      exchange.contentType = response.headers["content-type"] ?? "";
+      this.onResponse(exchange, response.statusCode, response.headers["content-type"]);
       response.setEncoding("utf8");
       response.on("data", (text) => exchange.onData(text));
       response.on("end", () => exchange.onEnd());
@@ -200,8 +208,7 @@ export class Http2Connection extends Connection {
     stream.setEncoding("utf8");
     stream.on("response", (response) => {
       this.#onReceived();
-      exchange.status = response[":status"] ?? 0;
-      exchange.contentType = response["content-type"] ?? "";
+      this.onResponse(exchange, response[":status"], response["content-type"]);
     });
     stream.on("data", (text: string) => {
       this.#onReceived();
@@ -248,8 +255,9 @@ function isOverdue({ silentMs, request }: Exchange): boolean {
   return silentMs >= request.pollMs + request.timeoutMs;
 }
 
-function headersOf({ token }: Request): http.OutgoingHttpHeaders {
+function headersOf({ token, clusterId }: Request): http.OutgoingHttpHeaders {
   const headers: http.OutgoingHttpHeaders = { "content-type": "application/json" };
   if (token) headers.authorization = `Bearer ${token}`;
+  if (clusterId) headers["lockstep-cluster-id"] = clusterId;
   return headers;
 }

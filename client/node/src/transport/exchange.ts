@@ -8,6 +8,7 @@ const UNREAD_CHARS_MAX = 16 << 20;
 export interface Request {
   path: string;
   token?: string;
+  clusterId?: string;
   /** Called when a connection is ready. Without it, the request is a GET. */
   body?: () => string;
   /** Whether it keeps or ends a hold. Such requests have their own connections. */

@@ -66,8 +66,9 @@ export class LeaderCheck {
       wasSent = true;
       return JSON.stringify({ name: LOCK });
     };
-    const { token } = this.#settings.credentials;
-    const status = await send(peer, { ...REQUEST, path: "/v1/get-lock", token, body });
+    const { clusterId, credentials } = this.#settings;
+    const { token } = credentials;
+    const status = await send(peer, { ...REQUEST, path: "/v1/get-lock", token, clusterId, body });
     return wasSent && status === undefined;
   }
 }

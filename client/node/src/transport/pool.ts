@@ -11,6 +11,8 @@ import { type Exchange, SilenceError } from "./exchange.js";
 const DIALS_MAX = 4;
 /** A slow handshake continues, but its path may be dead, so this many more dials may start beside it. */
 const EXTRA_DIALS_MAX = 2;
+/** The shortest time between the replacements of misdirected connections, so that refused calls share handshakes. */
+const REPLACE_INTERVAL_MS = 250;
 
 export class Pool {
   readonly connections = new Set<Connection>();
@@ -25,11 +27,16 @@ export class Pool {
   #expectsHttp2: boolean;
   /** The time since a request last got a connection. */
   #stalledMs = 0;
+  #nextReplacementAtMs = 0;
 
-  constructor(target: Target, settings: Settings, peer: Omit<Owner, "onChange">) {
+  constructor(target: Target, settings: Settings, peer: Pick<Owner, "onReceived" | "onSilent">) {
     this.#target = target;
     this.#settings = settings;
-    this.#owner = { ...peer, onChange: (connection) => this.#onChange(connection) };
+    this.#owner = {
+      ...peer,
+      onChange: (connection) => this.#onChange(connection),
+      onMisdirected: (connection) => this.#onMisdirected(connection),
+    };
     this.#expectsHttp2 = target.url.protocol === "https:";
   }
 
@@ -87,6 +94,13 @@ export class Pool {
     if (index >= 0 && !connection.isVacant) this.#vacant.splice(index, 1);
     if (connection.isClosed) this.connections.delete(connection);
     this.#dispatch();
+  }
+
+  /** Behind a balancer, only a new connection can reach another proxy. */
+  #onMisdirected(connection: Connection): void {
+    if (performance.now() < this.#nextReplacementAtMs) return;
+    this.#nextReplacementAtMs = performance.now() + REPLACE_INTERVAL_MS;
+    connection.retire();
   }
 
   #dispatch(): void {
