@@ -10,13 +10,14 @@ import {
   InvalidArgumentError,
   invalid,
   LockBusyError,
+  UnavailableError,
 } from "./errors.js";
 import { GraceWarnings } from "./grace.js";
 import { type Holder, type LockInfo, type TokenInfo, toHolder } from "./holders.js";
 import { acquireLease, checkLeaseTtl, type Lease, resumeLease } from "./lease.js";
 import { reportAcquire } from "./listener.js";
 import type { Hold, Lock } from "./lock.js";
-import { HoldSet, type LockSet } from "./lockset.js";
+import { explainTimeout, HoldSet, type LockSet } from "./lockset.js";
 import { checkPrefix, orderNames, parseName } from "./name.js";
 import { type Assignment, followOwners } from "./partitions/assignment.js";
 import { parsePoolName } from "./partitions/pool.js";
@@ -431,7 +432,9 @@ export class Client implements AsyncDisposable {
         const released = this.#releaseAll(holds);
         // The cluster has just answered, so the caller can expect the other locks to be free.
         if (error instanceof LockBusyError) await waitAtMost(VERDICT_WAIT_MS, released);
-        throw error;
+        const isTimeout =
+          error instanceof UnavailableError && !error.code && error !== options.signal?.reason;
+        throw isTimeout ? explainTimeout(this.#transport, error, holds, requests.length) : error;
       }
       // An earlier lock may have been lost during the wait for a later one.
       if (!holds.some((hold) => hold.hasEnded)) {

@@ -1,10 +1,11 @@
 // Several locks that are acquired and released together.
 
 import { beginBlock } from "./block.js";
-import { invalid, type LockLostError } from "./errors.js";
+import { invalid, type LockLostError, UnavailableError } from "./errors.js";
 import type { Hold, Lock } from "./lock.js";
 import { Scope } from "./scope.js";
 import { SetState } from "./setstate.js";
+import type { Transport } from "./transport.js";
 
 /**
  * The locks of {@link Client.acquireAll}. If one is lost, the others stay held until the release, and then keep
@@ -95,4 +96,19 @@ export class HoldSet implements LockSet {
       await this.release();
     };
   }
+}
+
+/** Adds a set's progress to the timeout of its next acquire, and omits that error if the cluster was answering. */
+export function explainTimeout(
+  transport: Transport,
+  timeout: UnavailableError,
+  holds: readonly Hold[],
+  count: number,
+): UnavailableError {
+  const progress = `acquired ${holds.length} of ${count} locks before the timeout`;
+  const sinceGrantMs = holds.at(-1)?.heldMs ?? Infinity;
+  const wasAnswering = !transport.isFailing && sinceGrantMs < transport.settings.attemptTimeoutMs;
+  return new UnavailableError(
+    wasAnswering ? `${progress}; raise timeoutMs, or take fewer locks` : `${progress}: ${timeout.message}`,
+  );
 }

@@ -102,6 +102,11 @@ export class Transport {
     return this.#isClosed;
   }
 
+  /** Whether an attempt has failed since the latest success. */
+  get isFailing(): boolean {
+    return this.#lastFailure !== undefined;
+  }
+
   async call<M extends Method>(method: M, body: Body, options: CallOptions): Promise<Reply<Replies[M]>> {
     const call = this.#begin(method, body, options);
     try {

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { LockLostError, UnavailableError } from "lockstep-client";
 import { FakeClient, TestServer } from "lockstep-client/testing";
+import { startBalancer } from "./balancer.mjs";
 import { until } from "./cluster.mjs";
 
 const HOUR_MS = 3_600_000;
@@ -105,4 +106,28 @@ test("a set outlasts its first deadlines", async (t) => {
   const startedAtMs = performance.now();
   await until(() => set.fenceOf(names[0]) && performance.now() - startedAtMs > 3_500);
   assert.equal(await set.release(), true);
+});
+
+test("a set of free locks that outlasts its timeout reports its progress, and blames no outage", async (t) => {
+  const balancer = await startBalancer(t, server);
+  balancer.delayMs = 10;
+  const client = server.client({ logger, proxy: balancer.proxy });
+  t.after(() => client.close());
+  const names = Array.from({ length: 1_000 }, (_, i) => `/ls/a/slow/${i}`);
+  for (const options of [{ timeoutMs: 100 }, { timeoutMs: 1_000, wait: false }]) {
+    const message =
+      /^acquired [1-9]\d* of 1000 locks before the timeout; raise timeoutMs, or take fewer locks$/;
+    await assert.rejects(client.acquireAll(names, options), { name: "UnavailableError", message });
+  }
+});
+
+test("a set that times out in an outage reports its progress and the cause", async (t) => {
+  const balancer = await startBalancer(t, server);
+  const listener = { onAcquire: () => Object.assign(balancer, { blocked: "/v1/acquire" }) };
+  const client = server.client({ logger, listener, proxy: balancer.proxy });
+  t.after(() => client.close());
+  await assert.rejects(client.acquireAll(["/ls/a/cut/1", "/ls/a/cut/2"], { timeoutMs: 500 }), {
+    name: "UnavailableError",
+    message: /^acquired 1 of 2 locks before the timeout: .*HTTP status 502/,
+  });
 });
