@@ -86,9 +86,8 @@ class WindowTest {
         Hold blocker = client.lock(NAME).acquire();
         var callers = new Callers(CALLERS, index -> client.lock(NAME).acquire().close());
         try (blocker; callers; var observer = server.clientBuilder().build()) {
-            Deadline pollEnd = Deadline.after(ofSeconds(10));
             Callers.await("all waiters", () -> observer.get(NAME).waiterCount() == CALLERS);
-            assertFalse(pollEnd.hasPassed(), "the waiters kept their places for a whole long poll");
+            assertTrue(tap.requests.stream().anyMatch(request -> request.method().equals("cancel")), "no barrier was sent");
         }
     }
 
@@ -113,6 +112,18 @@ class WindowTest {
                 rival.lock(NAME + index).acquire(ofSeconds(10)).close();
             }
         }
+    }
+
+    @Test
+    void barrierFreesOnlyTheLongPollsThatPrecedeIt() {
+        List<CompletableFuture<Void>> barriers = List.of(new CompletableFuture<>(), new CompletableFuture<>());
+        var window = new Window(barriers.iterator()::next, () -> {});
+        List<Window.Place> places = Stream.generate(() -> window.enter(NAME)).limit(CALLERS).toList();
+        places.subList(0, 64).forEach(Window.Place::onLongPoll);
+        barriers.get(0).complete(null);
+        assertEquals(64 + 16, places.stream().filter(place -> place.admitted.isDone()).count());
+        barriers.get(1).complete(null);
+        assertEquals(64 + 64, places.stream().filter(place -> place.admitted.isDone()).count());
     }
 
     @Test
