@@ -35,7 +35,7 @@ import {
   VERDICT_WAIT_MS,
 } from "./request.js";
 import { Scope } from "./scope.js";
-import { Session } from "./session.js";
+import { SessionGroup } from "./sessions/group.js";
 import { type ClientOptions, resolveSettings } from "./settings.js";
 import { Alarm, CLEANUP_WAIT_MS, keepProcessAlive, sleep, waitAtMost } from "./time.js";
 import { Transport } from "./transport.js";
@@ -70,8 +70,8 @@ export interface CheckOptions extends AbortOptions {
 export class Client implements AsyncDisposable {
   readonly #transport: Transport;
   readonly #graceWarnings: GraceWarnings;
-  /** The keys are namespaces. A namespace gets another session when its others are full. */
-  readonly #sessions = new Map<string, Set<Session>>();
+  /** The keys are namespaces. */
+  readonly #groups = new Map<string, SessionGroup>();
   readonly #closed = new Scope();
   /** From then on, only the work itself keeps the process alive, so work that can never end keeps no lock. */
   readonly #closeReturned = new Scope();
@@ -131,7 +131,7 @@ export class Client implements AsyncDisposable {
    */
   async tryAcquire(name: string, options: Omit<LockOptions, "wait"> = {}): Promise<Lock | null> {
     const request = new LockRequest(name, { ...options, wait: false });
-    const hold = await this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
+    const hold = await this.#acquire(request, (scope) => this.#group(request).acquire(request, scope));
     if (!hold) this.#graceWarnings.onBusy(request);
     return hold && this.#transport.holds.handOut(hold);
   }
@@ -347,9 +347,7 @@ export class Client implements AsyncDisposable {
   async #close(): Promise<void> {
     const error = new ClosedError("the client is closed");
     this.#closed.abort(error);
-    for (const sessions of this.#sessions.values()) {
-      for (const session of sessions) session.close();
-    }
+    for (const group of this.#groups.values()) group.close();
     await keepProcessAlive(waitAtMost(CLEANUP_WAIT_MS, this.#transport.close(error)));
     const { keptNames, log } = this.#transport;
     if (keptNames.length > 0) log.onClosePending(keptNames);
@@ -412,7 +410,7 @@ export class Client implements AsyncDisposable {
   }
 
   async #acquireHold(request: LockRequest): Promise<Hold> {
-    const hold = await this.#acquire(request, (scope) => this.#session(request).acquire(request, scope));
+    const hold = await this.#acquire(request, (scope) => this.#group(request).acquire(request, scope));
     return hold ?? this.#throwBusy(request);
   }
 
@@ -525,18 +523,13 @@ export class Client implements AsyncDisposable {
     }
   }
 
-  #session({ namespace }: LockRequest): Session {
-    const sessions = this.#sessions.get(namespace) ?? new Set();
-    // The oldest come first, so that the extra sessions of a burst become idle.
-    for (const session of sessions) {
-      if (session.hasRoom) return session;
+  #group({ namespace }: LockRequest): SessionGroup {
+    let group = this.#groups.get(namespace);
+    if (!group) {
+      group = new SessionGroup(this.#transport, namespace, () => this.#groups.delete(namespace));
+      this.#groups.set(namespace, group);
     }
-    const session = new Session(this.#transport, namespace, () => {
-      sessions.delete(session);
-      if (sessions.size === 0) this.#sessions.delete(namespace);
-    });
-    this.#sessions.set(namespace, sessions.add(session));
-    return session;
+    return group;
   }
 }
 

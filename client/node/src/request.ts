@@ -4,6 +4,7 @@ import { checkKeys, checkRange, checkText, invalid } from "./errors.js";
 import { parseName } from "./name.js";
 import type { Replies } from "./protocol.js";
 import type { Scope } from "./scope.js";
+import type { Place } from "./sessions/window.js";
 import type { CallOptions, Reply, Transport } from "./transport.js";
 
 /** The options of a call that can be abandoned. */
@@ -41,6 +42,10 @@ export interface LeaseOptions extends LockOptions {
   ttlMs: number;
 }
 
+export interface PollOptions extends Pick<CallOptions, "onRetry" | "batcher"> {
+  place?: Place;
+}
+
 export const DAY_MS = 86_400_000;
 export const VALUE_BYTES_MAX = 1_024;
 export const POLL_MS = 10_000;
@@ -48,6 +53,8 @@ export const POLL_MS = 10_000;
 export const VERDICT_WAIT_MS = 250;
 /** An acquire that is sent late, as on a new connection, also gets that time, up to this long after its timeout. */
 const OVERTIME_MS_MAX = 1_000;
+/** The errors of a process that cannot open another connection. */
+const NO_SOCKET = ["EMFILE", "ENFILE", "EADDRNOTAVAIL"];
 const MODES = ["exclusive", "shared", "semaphore"];
 export const LEAD_KEYS = ["signal", "mode", "permits", "value", "minHoldMs", "maxHoldMs", "lockDelayMs"];
 export const LOCK_KEYS = ["timeoutMs", "wait", ...LEAD_KEYS];
@@ -148,9 +155,10 @@ export class LockRequest {
     method: "acquire" | "acquire-lease",
     identity: () => object,
     scope: Scope,
-    { onRetry, batcher }: Pick<CallOptions, "onRetry" | "batcher"> = {},
+    { place, onRetry, batcher }: PollOptions = {},
   ): Promise<Reply<Replies["acquire"]>> {
-    const body = () => {
+    const body = (isBatched: boolean) => {
+      if (!isBatched && !this.isTry) place?.leaveSoon();
       this.#firstSentAtMs ??= performance.now();
       return Object.assign({ wait_ms: this.#waitMs() }, this.#fields, identity());
     };
@@ -161,16 +169,22 @@ export class LockRequest {
     const onUnknownOutcome = () => {
       this.#isInDoubt = true;
     };
+    const onFailedAttempt = (failure: NodeJS.ErrnoException) => {
+      // It may be waiting for the release of a holder whose next acquire is behind it.
+      if (this.#overQuota || NO_SOCKET.includes(failure.code ?? "")) place?.leaveSoon();
+      onRetry?.(failure);
+    };
     for (;;) {
       const pollMs = Math.min(this.#waitMs(), POLL_MS);
       const reply = await transport.call(method, body, {
         scope,
         pollMs,
         batcher,
-        onRetry,
+        onRetry: onFailedAttempt,
         onOverQuota,
         onUnknownOutcome,
       });
+      place?.leave(true);
       this.#overQuota = undefined;
       this.graceLeftMs = reply.body.grace_left_ms ?? 0;
       scope.throwIfAborted();

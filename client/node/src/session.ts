@@ -6,17 +6,14 @@ import { hasCode } from "./errors.js";
 import { CLIENT_CLOSED, Hold } from "./lock.js";
 import { type Ending, LostSession } from "./loss.js";
 import { type Grant, SESSION_ENDED, validUntil } from "./protocol.js";
-import { type LockRequest, type Miss, missOf } from "./request.js";
+import { type LockRequest, type Miss, missOf, type PollOptions } from "./request.js";
 import { Scope, untilAborted } from "./scope.js";
-import { CLEANUP_WAIT_MS, Deadline, Gate, type Instant, pause, waitAtMost } from "./time.js";
+import { Window } from "./sessions/window.js";
+import { CLEANUP_WAIT_MS, Deadline, type Instant, pause, waitAtMost } from "./time.js";
 import type { Batcher } from "./transport/batcher.js";
 import type { CallOptions, Transport } from "./transport.js";
 
 const ACQUIRE_ENDED = [...SESSION_ENDED, "LOST", "STALE_REQUEST"];
-/** How many acquires may be in transit. The cluster remembers only 64 request ids that were overtaken. */
-const TRANSIT_MAX = 48;
-/** An acquire without a reply counts as queued after this time. */
-const TRANSIT_MS = 100;
 /** The cluster allows 1,024 holds and waits per session. */
 const CLAIMS_MAX = 1_000;
 const IDLE_MS_MAX = 60_000;
@@ -51,14 +48,25 @@ interface OpenWaiter {
   resolve: (opened: Promise<Deadline>) => void;
 }
 
+export interface SessionOwner {
+  onEnd(): void;
+  /** An acquire has left the window. */
+  onVacancy?(wasAnswered: boolean): void;
+  /** A quota has refused the open, which is repeated unless this throws. */
+  onOverQuota?(refusal: Error): void;
+}
+
 /** Whether a hold must keep its lock-delay because its set is lost. */
 function owesSetDelay({ hold, request }: Claim): boolean {
   return Boolean(request.options.lockDelayMs && hold?.isInLostSet);
 }
 
 export class Session {
+  readonly window = new Window((wasAnswered) => this.#owner.onVacancy?.(wasAnswered));
+  /** Resolves when the open has succeeded or failed. */
+  readonly opened: Promise<void>;
   readonly #transport: Transport;
-  readonly #onEnd: () => void;
+  readonly #owner: SessionOwner;
   readonly #life = new Scope();
   /**
    * Lasts while blocks keep a lost session. It also outlasts a session that the cluster has ended, so that each pending
@@ -72,7 +80,6 @@ export class Session {
   readonly #deliveries = new Set<Claim>();
   /** The acquires that have no outcome yet, by name. */
   readonly #pending = new Map<string, Pending>();
-  readonly #transit = new Gate(TRANSIT_MAX, TRANSIT_MS);
   readonly #acquires: Batcher;
   readonly #releases: Batcher;
   readonly #idleTimer = setTimeout(() => this.#endIfIdle(), IDLE_MS_MAX).unref();
@@ -83,6 +90,7 @@ export class Session {
   #lastRequestId = 0;
   #changeCounter = "0";
   #isRefreshing = false;
+  #isDraining = false;
   /** Whether the client was closed before the deadline. */
   #wasClosedInTime = false;
   /** Set if the deadline has passed under running blocks. */
@@ -91,9 +99,9 @@ export class Session {
   /** Ends the pause before the next keep-alive. */
   #wake: (() => void) | undefined;
 
-  constructor(transport: Transport, namespace: string, onEnd: () => void) {
+  constructor(transport: Transport, namespace: string, owner: SessionOwner) {
     this.#transport = transport;
-    this.#onEnd = onEnd;
+    this.#owner = owner;
     this.#acquires = transport.createBatcher("acquire-batch");
     this.#releases = transport.createBatcher("release-batch");
     const opened = this.#open(namespace);
@@ -101,10 +109,15 @@ export class Session {
       for (const { resolve } of this.#openWaiters) resolve(opened);
       this.#openWaiters.clear();
     };
-    opened.then(notify, () => {
+    this.opened = opened.then(notify, () => {
       notify();
       this.end("its session could not be opened");
     });
+  }
+
+  /** Whether the open has succeeded. The session may have ended since. */
+  get isOpen(): boolean {
+    return this.#deadline !== undefined;
   }
 
   get hasRoom(): boolean {
@@ -124,9 +137,11 @@ export class Session {
     // A contended acquire that can wait is sent alone. In a batch, it would need a second request.
     const batcher = isContended && !request.isTry ? undefined : this.#acquires;
     const scope = new Scope(caller, this.#life);
+    const place = this.window.enter();
+    let cancelled: Promise<unknown> | undefined;
     try {
       const deadline = this.#deadline ?? (await this.#awaitOpen(request, scope));
-      const { body, sentAt } = await this.#send(claim, scope, { onRetry, batcher });
+      const { body, sentAt } = await this.#send(claim, scope, { place, onRetry, batcher });
       if (!body.grant) return missOf(body.outcome);
       if (deadline.hasPassed) this.end(NOT_RENEWED);
       scope.throwIfAborted();
@@ -138,7 +153,8 @@ export class Session {
       if (this.#life.hasCaused(error) || hasCode(error, ACQUIRE_ENDED)) return "interrupted";
       if (claim.requestId !== 0 && !request.isRefusedTry) {
         // An earlier attempt may be queued, granted or in transit.
-        this.#transport.cleanups.add(request.name, this.#deliver("cancel", claim));
+        cancelled = this.#deliver("cancel", claim);
+        this.#transport.cleanups.add(request.name, cancelled);
       }
       throw error;
     } finally {
@@ -146,6 +162,9 @@ export class Session {
       this.#countPending(request, -1);
       // A lost session has yet to cancel the wait.
       if (!claim.hold && !this.#lost) this.#forget(claim);
+      // Until the acquire or its cancel arrives, later ones can overtake its id.
+      if (cancelled) void cancelled.then(() => place.leave());
+      else place.leave();
     }
   }
 
@@ -175,6 +194,12 @@ export class Session {
     else this.#transport.keepOpen(this.#endAfterBlocks(holds), keptNames);
   }
 
+  /** Ends the session as soon as it has no hold, wait, or unconfirmed release or cancel. */
+  drain(): void {
+    this.#isDraining = true;
+    this.#endIfDrained();
+  }
+
   /** Loses all locks, and frees them in the cluster unless that would cancel a lock-delay, or blocks keep them. */
   end(reason: string): void {
     if (this.#life.aborted) return;
@@ -182,7 +207,7 @@ export class Session {
     const ending = { isGone: reason === GONE, wasRenewed: false };
     if (!ending.isGone && this.#deadline?.hasPassed) this.#keepForBlocks();
     if (!this.#lost) this.#stopCalls(ending);
-    this.#onEnd();
+    this.#owner.onEnd();
     this.#deadline?.stop();
     clearTimeout(this.#idleTimer);
     for (const { hold } of this.#claims) hold?.onLost(reason);
@@ -207,10 +232,12 @@ export class Session {
 
   /** Releases a hold, or cancels a wait. */
   #free(claim: Claim): Promise<boolean> {
-    this.#forget(claim);
     const { request, token } = claim;
-    if (token) return this.#deliver("release", claim, { name: request.name, token });
-    return this.#deliver("cancel", claim);
+    const delivery = token
+      ? this.#deliver("release", claim, { name: request.name, token })
+      : this.#deliver("cancel", claim);
+    this.#forget(claim);
+    return delivery;
   }
 
   #stopCalls({ isGone }: Ending): void {
@@ -270,6 +297,8 @@ export class Session {
     const { clientId, ttlMs } = this.#transport.settings;
     const request = { namespace, client_id: clientId, ttl_ms: ttlMs };
     const onOverQuota = (refusal: Error) => {
+      this.#transport.sessionQuota.onRefused();
+      this.#owner.onOverQuota?.(refusal);
       for (const waiter of this.#openWaiters)
         waiter.request.onOverQuota(this.#transport, refusal, waiter.scope);
     };
@@ -306,15 +335,13 @@ export class Session {
     return pending;
   }
 
-  /** Paces a burst, and numbers each request as it is first sent, so that few overtake each other. */
-  #send(claim: Claim, scope: Scope, options?: Pick<CallOptions, "onRetry" | "batcher">) {
+  /** Numbers each request as it is first sent, so that few overtake each other. */
+  #send(claim: Claim, scope: Scope, options?: PollOptions) {
     const identity = () => {
       claim.requestId ||= ++this.#lastRequestId;
       return { session: this.#handle, request_id: claim.requestId };
     };
-    return this.#transit.run(scope, () =>
-      claim.request.poll(this.#transport, "acquire", identity, scope, options),
-    );
+    return claim.request.poll(this.#transport, "acquire", identity, scope, options);
   }
 
   async #keepAlive(deadline: Deadline, openedAt: Instant): Promise<never> {
@@ -441,6 +468,7 @@ export class Session {
     const delivery = this.#call(method, { request_id: claim.requestId, ...fields }, options).then(
       ({ body }) => {
         this.#deliveries.delete(claim);
+        this.#endIfDrained();
         return mayHaveExecuted || body.released !== false;
       },
       async (error) => {
@@ -466,6 +494,11 @@ export class Session {
   #forget(claim: Claim): void {
     claim.maxHold?.stop();
     if (this.#claims.delete(claim) && this.#claims.size === 0) this.#idleTimer.refresh();
+    this.#endIfDrained();
+  }
+
+  #endIfDrained(): void {
+    if (this.#isDraining && this.#claims.size + this.#deliveries.size === 0) this.end("it was drained");
   }
 
   #endIfIdle(): void {

@@ -99,60 +99,6 @@ export class Horizon {
   }
 }
 
-/** Paces a burst: runs `width` tasks at a time, in order. A task stops counting after `stayMsMax`. */
-export class Gate {
-  readonly #stayMsMax: number;
-  readonly #queue = new Set<() => void>();
-  #vacancies: number;
-
-  constructor(width: number, stayMsMax: number) {
-    this.#vacancies = width;
-    this.#stayMsMax = stayMsMax;
-  }
-
-  async run<T>(scope: Scope, task: () => Promise<T>): Promise<T> {
-    if (this.#vacancies > 0) this.#vacancies--;
-    else await this.#awaitTurn(scope);
-    let hasLeft = false;
-    const leave = () => {
-      if (!hasLeft) this.#admitNext();
-      hasLeft = true;
-    };
-    const timer = setTimeout(leave, this.#stayMsMax).unref();
-    try {
-      return await task();
-    } finally {
-      clearTimeout(timer);
-      leave();
-    }
-  }
-
-  #awaitTurn(scope: Scope): Promise<void> {
-    return new Promise((resolve, reject) => {
-      const onTurn = () => {
-        scope.unsubscribe(onAbort);
-        resolve();
-      };
-      const onAbort = (reason: unknown) => {
-        this.#queue.delete(onTurn);
-        reject(reason);
-      };
-      this.#queue.add(onTurn);
-      scope.subscribe(onAbort);
-    });
-  }
-
-  #admitNext(): void {
-    const [next] = this.#queue;
-    if (next) {
-      this.#queue.delete(next);
-      next();
-    } else {
-      this.#vacancies++;
-    }
-  }
-}
-
 /** Spaces the runs of a task. The delay doubles, and starts over after a run as long as the longest delay. */
 export class Backoff {
   #delayMs = BACKOFF_MS_MIN;

@@ -7,6 +7,7 @@ import { guardListener, type Listener } from "./listener.js";
 import { Log } from "./log.js";
 import { METHODS, type Method, type Replies } from "./protocol.js";
 import { Scope } from "./scope.js";
+import { SessionQuota } from "./sessions/quota.js";
 import type { Settings } from "./settings.js";
 import { CLEANUP_WAIT_MS, type Instant, keepProcessAlive, now, sleep, waitAtMost } from "./time.js";
 import { Attempts, explain, isVerdict } from "./transport/attempts.js";
@@ -34,7 +35,7 @@ export interface CallOptions {
   /** Called for each failed attempt that the cluster may have executed. */
   onUnknownOutcome?: () => void;
   /** Called for each failed attempt that will be repeated. */
-  onRetry?: () => void;
+  onRetry?: (failure: Error) => void;
   /** Called before that if a quota or a full cell refused the attempt. It can throw to end the call. */
   onOverQuota?: (refusal: Error) => void;
 }
@@ -46,7 +47,7 @@ export interface Reply<T> {
 }
 
 /** A function is called again as each attempt is sent. */
-export type Body = object | (() => object);
+export type Body = object | ((isBatched: boolean) => object);
 
 interface Call {
   method: Method;
@@ -76,6 +77,7 @@ export class Transport {
   readonly listener: Listener;
   readonly holds: Holds;
   readonly cleanups = new Cleanups();
+  readonly sessionQuota = new SessionQuota();
   readonly #candidates: Candidates;
   readonly #leaderCheck: LeaderCheck;
   readonly #batchPause = new BatchPause();
@@ -220,9 +222,9 @@ export class Transport {
       path: `/v1/${method}`,
       token: credentials.token,
       clusterId,
-      body: () => {
+      body: (isBatched = false) => {
         attempt.sentAt = now();
-        return JSON.stringify(typeof body === "function" ? body() : body);
+        return JSON.stringify(typeof body === "function" ? body(isBatched) : body);
       },
       isControl,
       isUrgent,
@@ -292,7 +294,7 @@ export class Transport {
     if (peer && failure instanceof SilenceError) this.#leaderCheck.start(peer, logRetry);
     else logRetry();
     this.listener.onRetry?.(call.method, new UnavailableError(this.#lastFailure, { code, cause: failure }));
-    call.options.onRetry?.();
+    call.options.onRetry?.(failure);
     await sleep(delayMs, call.scope);
   }
 }

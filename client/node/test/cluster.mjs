@@ -9,9 +9,9 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 export const binary = process.env.LOCKSTEP_BINARY ?? "lockstep";
 
-/** Waits for up to about 10 s. */
-export async function until(condition) {
-  for (let i = 0; i < 500; i++) {
+/** Waits for up to about `seconds`. */
+export async function until(condition, seconds = 10) {
+  for (let i = 0; i < 50 * seconds; i++) {
     if (await condition()) return;
     await sleep(20);
   }
@@ -28,6 +28,7 @@ async function freeAddress() {
 
 /**
  * `certs/shop.crt` and `shop.token` in `directory` may lock `/ls/shop`, and take three locks in `/ls/small`.
+ * `two.token` and `four.token` may lock `/ls/shop` with that many sessions.
  * The cluster knows neither `unknown.token` nor the CA and the certificate in `other/`.
  */
 export async function startSecuredCluster(directory) {
@@ -56,7 +57,9 @@ export async function startSecuredCluster(directory) {
     join(directory, "policy.toml"),
     `principals."cert:shop" = {}
     principals."token:shop".tokens = ["${lockstep("token create shop.token")}"]
-    namespaces.shop.lock = ["cert:shop", "token:shop"]
+    principals."token:two" = { tokens = ["${lockstep("token create two.token")}"], max_sessions = 2 }
+    principals."token:four" = { tokens = ["${lockstep("token create four.token")}"], max_sessions = 4 }
+    namespaces.shop.lock = ["cert:shop", "token:shop", "token:two", "token:four"]
     namespaces.small = { lock = ["cert:shop", "token:shop"], max_locks = 3 }`,
   );
   const node = spawn(binary, ["serve", "--config", "node.toml"], { ...options, stdio: "ignore" });

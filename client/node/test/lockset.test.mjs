@@ -113,8 +113,9 @@ test("a set of free locks that outlasts its timeout reports its progress, and bl
   balancer.delayMs = 10;
   const client = server.client({ logger, proxy: balancer.proxy });
   t.after(() => client.close());
-  const names = Array.from({ length: 1_000 }, (_, i) => `/ls/a/slow/${i}`);
-  for (const options of [{ timeoutMs: 100 }, { timeoutMs: 1_000, wait: false }]) {
+  for (const wait of [true, false]) {
+    const names = Array.from({ length: 1_000 }, (_, i) => `/ls/a/slow/${wait}/${i}`);
+    const options = { timeoutMs: 3_000, wait };
     const message =
       /^acquired [1-9]\d* of 1000 locks before the timeout; raise timeoutMs, or take fewer locks$/;
     await assert.rejects(client.acquireAll(names, options), { name: "UnavailableError", message });
@@ -124,9 +125,9 @@ test("a set of free locks that outlasts its timeout reports its progress, and bl
 test("a set that times out in an outage reports its progress and the cause", async (t) => {
   const balancer = await startBalancer(t, server);
   const listener = { onAcquire: () => Object.assign(balancer, { blocked: "/v1/acquire" }) };
-  const client = server.client({ logger, listener, proxy: balancer.proxy });
+  const client = server.client({ logger, listener, proxy: balancer.proxy, ttlMs: 60_000 });
   t.after(() => client.close());
-  await assert.rejects(client.acquireAll(["/ls/a/cut/1", "/ls/a/cut/2"], { timeoutMs: 500 }), {
+  await assert.rejects(client.acquireAll(["/ls/a/cut/1", "/ls/a/cut/2"], { timeoutMs: 3_000 }), {
     name: "UnavailableError",
     message: /^acquired 1 of 2 locks before the timeout: .*HTTP status 502/,
   });

@@ -13,6 +13,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Client, PermissionDeniedError } from "lockstep-client";
 import { TestServer } from "lockstep-client/testing";
 import { startSecuredCluster, until } from "./cluster.mjs";
+import { startLoad } from "./load.mjs";
 
 const directory = mkdtempSync(join(tmpdir(), "lockstep-secured-"));
 const path = (file) => join(directory, file);
@@ -259,6 +260,32 @@ test("a quota fails a try at once, and a wait at its end", async (t) => {
   await assert.rejects(client.tryAcquire("/ls/small/d"), refusal);
   assert.doesNotMatch(warnings.join(), /max_locks/);
   await assert.rejects(client.acquire("/ls/small/d", { timeoutMs: 300 }), refusal);
+});
+
+for (const [token, quota] of Object.entries({ two: 2, four: 4 })) {
+  test(`extra sessions hand back a full quota of ${quota}, and no caller notices`, async (t) => {
+    const variables = { LOCKSTEP_TOKEN_FILE: path(`${token}.token`) };
+    const retries = [];
+    const listener = { onRetry: (_operation, error) => retries.push(error.code) };
+    const { client, warnings } = setUp(t, variables, { listener });
+    const load = startLoad(t, client, `/ls/shop/${token}`, 900);
+    await until(() => load.sessions.size === quota);
+    await setUp(t, variables).client.acquire(`/ls/shop/${token}`, { timeoutMs: 20_000 });
+    await sleep(1_000);
+    await load.stop();
+    assert.equal(load.sessions.size, quota);
+    assert.ok(!retries.includes("QUOTA_EXCEEDED"));
+    assert.doesNotMatch(warnings.join(), /max_sessions/);
+  });
+}
+
+test("a try behind a full window learns that a quota has refused its session", async (t) => {
+  const variables = { LOCKSTEP_TOKEN_FILE: path("two.token") };
+  for (const i of [1, 2]) await setUp(t, variables).client.acquire(`/ls/shop/first/${i}`);
+  const { client } = setUp(t, variables, { callTimeoutMs: 60_000 });
+  for (let i = 0; i < 100; i++) client.acquire(`/ls/shop/refused/${i}`).catch(() => {});
+  const signal = AbortSignal.timeout(10_000);
+  await assert.rejects(client.tryAcquire("/ls/shop/refused", { signal }), { code: "QUOTA_EXCEEDED" });
 });
 
 test("a variable that disables verification for the process does not apply to the client", async (t) => {

@@ -53,7 +53,7 @@ export class FakeTransport extends Transport {
     const { scope = new Scope() } = options;
     scope.throwIfAborted();
     const sentAt = now();
-    const fields = typeof body === "function" ? body() : body;
+    const fields = typeof body === "function" ? body(false) : body;
     const reply = await scope.race(this.#answer(method, fields));
     return { body: reply as Replies[M], sentAt };
   }

@@ -103,7 +103,7 @@ export class Membership {
           this.#members = toMembers(holders.values());
           this.#updateQuota();
           if (this.#session || this.#isLeaving) continue;
-          this.#session = new Session(this.#transport, namespace, () => {});
+          this.#session = new Session(this.#transport, namespace, { onEnd() {} });
           void this.#join(this.#session);
         }
       } catch (error) {

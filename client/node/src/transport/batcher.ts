@@ -192,7 +192,7 @@ function encode(calls: Call[]): string[] {
   let bytes = 0;
   for (const { exchange } of calls) {
     if (bodies.length === CALLS_MAX || bytes >= FULL_BYTES) break;
-    const body = exchange.request.body?.() ?? "";
+    const body = exchange.request.body?.(true) ?? "";
     bodies.push(body);
     bytes += Buffer.byteLength(body) + ",".length;
   }

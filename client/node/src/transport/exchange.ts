@@ -10,7 +10,7 @@ export interface Request {
   token?: string;
   clusterId?: string;
   /** Called when a connection is ready. Without it, the request is a GET. */
-  body?: () => string;
+  body?: (isBatched?: boolean) => string;
   /** Whether it keeps or ends a hold. Such requests have their own connections. */
   isControl: boolean;
   /** Whether it may use a control connection to save a handshake. It and its reply must be small. */
