@@ -111,13 +111,15 @@ export class LockRequest {
     this.isTry = !wait || timeoutMs === 0;
     const waitMs = this.isTry ? 0 : (timeoutMs ?? Infinity);
     this.#waitUntilMs = this.#startedAtMs + waitMs;
-    this.#fields = {
-      name,
-      mode: `MODE_${mode.toUpperCase()}`,
-      permits,
-      value: encodeValue(value),
-      options: { min_hold_ms: minHoldMs, max_hold_ms: maxHoldMs, lock_delay_ms: lockDelayMs },
-    };
+    // Defaults are omitted, because they would cost both ends CPU time, and 64 calls would not fit in a batch.
+    const fields: Record<string, unknown> = { name };
+    if (mode !== "exclusive") fields.mode = `MODE_${mode.toUpperCase()}`;
+    if (permits) fields.permits = permits;
+    if (value !== "") fields.value = encodeValue(value);
+    if (minHoldMs || maxHoldMs || lockDelayMs) {
+      fields.options = { min_hold_ms: minHoldMs, max_hold_ms: maxHoldMs, lock_delay_ms: lockDelayMs };
+    }
+    this.#fields = fields;
   }
 
   /** Returns the time left until the acquire gives up on the cluster. It can grow when the acquire is sent. */
