@@ -37,7 +37,15 @@ import {
 import { Scope } from "./scope.js";
 import { SessionGroup } from "./sessions/group.js";
 import { type ClientOptions, resolveSettings } from "./settings.js";
-import { Alarm, CLEANUP_WAIT_MS, keepProcessAlive, sleep, waitAtMost } from "./time.js";
+import {
+  Alarm,
+  CLEANUP_WAIT_MS,
+  keepProcessAlive,
+  pinProcess,
+  sleep,
+  unpinProcess,
+  waitAtMost,
+} from "./time.js";
 import { Transport } from "./transport.js";
 import { type Batch, followLeader, watch } from "./watch.js";
 
@@ -100,7 +108,7 @@ export class Client implements AsyncDisposable {
     options: LockOptions = {},
   ): Promise<T> {
     checkWork(work);
-    return this.#runHolding(await this.#acquireHold(new LockRequest(name, options)), work);
+    return await this.#runHolding(await this.#acquireHold(new LockRequest(name, options)), work);
   }
 
   /** Like {@link withLock}, for the locks of {@link acquireAll}. */
@@ -455,21 +463,25 @@ export class Client implements AsyncDisposable {
     attempt: (scope: Scope) => Promise<T | Miss>,
   ): Promise<T | null> {
     const { cleanups, holds, listener, settings } = this.#transport;
-    const onWaitEnded = holds.monitorWait(request);
     const acquired = this.#run(request.options, async (scope) => {
       const limitMs = () => request.limitMs(settings.callTimeoutMs);
       scope.abortWhenDue(limitMs, () => request.unavailable(this.#transport));
-      for (;;) {
-        // An acquire that cannot queue would find the lock busy with an abandoned one.
-        const cleanup = cleanups.pending(request.name);
-        if (cleanup && request.isWaitOver) await scope.race(cleanup);
-        const result = await attempt(scope);
-        if (typeof result === "object") return result;
-        if (result === "busy" && request.isWaitOver) return null;
-        await sleep(Math.random() * RESTART_DELAY_MS_MAX, scope);
+      const onWaitEnded = holds.monitorWait(request);
+      try {
+        for (;;) {
+          // An acquire that cannot queue would find the lock busy with an abandoned one.
+          const cleanup = cleanups.pending(request.name);
+          if (cleanup && request.isWaitOver) await scope.race(cleanup);
+          const result = await attempt(scope);
+          if (typeof result === "object") return result;
+          if (result === "busy" && request.isWaitOver) return null;
+          await sleep(Math.random() * RESTART_DELAY_MS_MAX, scope);
+        }
+      } finally {
+        onWaitEnded();
       }
     });
-    return reportAcquire(listener, request.name, acquired.finally(onWaitEnded));
+    return listener.onAcquire ? reportAcquire(listener, request.name, acquired) : acquired;
   }
 
   async #throwBusy(request: LockRequest): Promise<never> {
@@ -515,10 +527,12 @@ export class Client implements AsyncDisposable {
   /** Runs a call that `close` aborts, and then waits for. */
   async #run<T>(options: AbortOptions, call: (scope: Scope) => Promise<T>): Promise<T> {
     const scope = new Scope(options.signal, this.#closed);
+    pinProcess();
     try {
       scope.throwIfAborted();
-      return await keepProcessAlive(detach(() => this.#transport.track(call(scope))));
+      return await detach(() => this.#transport.track(call(scope)));
     } finally {
+      unpinProcess();
       scope.close();
     }
   }

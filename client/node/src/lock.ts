@@ -5,7 +5,7 @@ import { LockLostError, tracelessLoss, UnavailableError } from "./errors.js";
 import type { Grant } from "./protocol.js";
 import { type AbortOptions, checkAbortOptions, encodeValue } from "./request.js";
 import { Scope } from "./scope.js";
-import { type Deadline, keepProcessAlive } from "./time.js";
+import { type Deadline, keepProcessAlive, pinProcess, unpinProcess } from "./time.js";
 import type { Transport } from "./transport.js";
 
 /** One acquisition of a lock. It belongs to this object, so a second acquire in the same process waits for it. */
@@ -286,9 +286,14 @@ export class Hold implements Lock {
   }
 
   async #sendRelease(): Promise<boolean> {
-    const wasHeld = await keepProcessAlive(this.#backing.release());
-    if (!wasHeld && !this.#loss) this.#recordLoss("it had ended before its release");
-    return !this.#loss;
+    pinProcess();
+    try {
+      const wasHeld = await this.#backing.release();
+      if (!wasHeld && !this.#loss) this.#recordLoss("it had ended before its release");
+      return !this.#loss;
+    } finally {
+      unpinProcess();
+    }
   }
 
   /** Returns whether a deadline is in doubt, and if so asks the cluster. */

@@ -17,7 +17,9 @@ const followers = new WeakMap<AbortSignal, { callbacks: Set<() => void>; notify:
  */
 export class Scope {
   readonly #parents: (Scope | AbortSignal | undefined)[];
-  readonly #listeners = new Set<AbortListener>();
+  /** Most scopes have at most one listener, which then needs no set. */
+  #firstListener: AbortListener | undefined;
+  #laterListeners: Set<AbortListener> | undefined;
   readonly #follow = () => this.abort(this.#parents.find((parent) => parent?.aborted)?.reason);
   #abort: { reason: unknown } | undefined;
   #controller: AbortController | undefined;
@@ -53,7 +55,8 @@ export class Scope {
   abort(reason: unknown): void {
     if (this.#abort) return;
     this.#abort = { reason };
-    for (const listener of this.#listeners) listener(reason);
+    this.#firstListener?.(reason);
+    if (this.#laterListeners) for (const listener of this.#laterListeners) listener(reason);
     this.#controller?.abort(reason);
   }
 
@@ -78,11 +81,14 @@ export class Scope {
   /** Calls `listener` when the scope aborts, or at once if it has. */
   subscribe(listener: AbortListener): void {
     if (this.aborted) listener(this.reason);
-    else this.#listeners.add(listener);
+    else if (this.#laterListeners) this.#laterListeners.add(listener);
+    else if (this.#firstListener) this.#laterListeners = new Set([listener]);
+    else this.#firstListener = listener;
   }
 
   unsubscribe(listener: AbortListener): void {
-    this.#listeners.delete(listener);
+    if (this.#firstListener === listener) this.#firstListener = undefined;
+    else this.#laterListeners?.delete(listener);
   }
 
   /** Settles like `promise`, unless the scope aborts first. */

@@ -11,7 +11,7 @@ import { Scope, untilAborted } from "./scope.js";
 import { Window } from "./sessions/window.js";
 import { CLEANUP_WAIT_MS, Deadline, type Instant, pause, waitAtMost } from "./time.js";
 import type { Batcher } from "./transport/batcher.js";
-import type { CallOptions, Transport } from "./transport.js";
+import type { Transport } from "./transport.js";
 
 const ACQUIRE_ENDED = [...SESSION_ENDED, "LOST", "STALE_REQUEST"];
 /** The cluster allows 1,024 holds and waits per session. */
@@ -153,7 +153,7 @@ export class Session {
       if (this.#life.hasCaused(error) || hasCode(error, ACQUIRE_ENDED)) return "interrupted";
       if (claim.requestId !== 0 && !request.isRefusedTry) {
         // An earlier attempt may be queued, granted or in transit.
-        cancelled = this.#deliver("cancel", claim);
+        cancelled = this.#deliver(claim);
         this.#transport.cleanups.add(request.name, cancelled);
       }
       throw error;
@@ -232,10 +232,7 @@ export class Session {
 
   /** Releases a hold, or cancels a wait. */
   #free(claim: Claim): Promise<boolean> {
-    const { request, token } = claim;
-    const delivery = token
-      ? this.#deliver("release", claim, { name: request.name, token })
-      : this.#deliver("cancel", claim);
+    const delivery = this.#deliver(claim);
     this.#forget(claim);
     return delivery;
   }
@@ -353,7 +350,7 @@ export class Session {
       const dueAtMs = lastSentAt.monotonicMs + this.#transport.settings.ttlMs / 3;
       if (this.#lost || !deadline.isInDoubt) await waitAtMost(dueAtMs - performance.now(), woken);
       (this.#lost?.ended ?? this.#life).throwIfAborted();
-      const { body, sentAt } = await this.#call("keep-alive", {});
+      const { body, sentAt } = await this.#call("keep-alive");
       lastSentAt = sentAt;
       deadline.extend(validUntil(sentAt, body));
       this.#lost?.onRenewed();
@@ -390,7 +387,7 @@ export class Session {
     if (outdated.length === 0 || this.#isRefreshing) return;
     this.#isRefreshing = true;
     try {
-      const { body } = await this.#call("get-session", {});
+      const { body } = await this.#call("get-session");
       const rows = new Map(body.claims.map((row) => [Number(row.request_id), row]));
       for (const claim of outdated) {
         claim.changeCounter = changeCounter;
@@ -431,7 +428,7 @@ export class Session {
         if (this.#mustExpire(claim)) return false;
         // The deadline's timer is about to end the session. A release would overtake it, and hide the loss.
         if (sessionDeadline.hasPassed) return false;
-        if (!owesSetDelay(claim)) return this.#free(claim);
+        if (!owesSetDelay(claim)) return await this.#free(claim);
         void pause(claim.request.options.lockDelayMs ?? 0, this.#life).then(() => {
           if (!this.#life.aborted) void this.#free(claim);
         });
@@ -453,19 +450,21 @@ export class Session {
   }
 
   /**
-   * Retries for as long as the session lives, but waits only briefly.
-   * Resolves to `false` if the hold is known to have ended in another way.
+   * Releases a claim that has a token, and cancels any other. Retries for as long as the session lives, but waits only
+   * briefly. Resolves to `false` if the hold is known to have ended in another way.
    */
-  async #deliver(method: "release" | "cancel", claim: Claim, fields?: object): Promise<boolean> {
+  #deliver(claim: Claim): Promise<boolean> {
+    const { request, requestId, token } = claim;
     // A repeat finds nothing to release if an earlier attempt was executed.
     let mayHaveExecuted = false;
     const onUnknownOutcome = () => {
       mayHaveExecuted = true;
     };
     this.#deliveries.add(claim);
-    const batcher = method === "release" ? this.#releases : undefined;
-    const options = { onUnknownOutcome, batcher, requestId: claim.requestId };
-    const delivery = this.#call(method, { request_id: claim.requestId, ...fields }, options).then(
+    const fields = { session: this.#handle, request_id: requestId, name: token && request.name, token };
+    const batcher = token ? this.#releases : undefined;
+    const options = { scope: this.#calls, isPersistent: true, onUnknownOutcome, batcher, requestId };
+    const delivery = this.#transport.call(token ? "release" : "cancel", fields, options).then(
       ({ body }) => {
         this.#deliveries.delete(claim);
         this.#endIfDrained();
@@ -478,17 +477,13 @@ export class Session {
         return mayHaveExecuted || !hasCode(error, SESSION_ENDED);
       },
     );
-    return (await waitAtMost(CLEANUP_WAIT_MS, delivery)) ?? true;
+    return waitAtMost(CLEANUP_WAIT_MS, delivery).then((wasHeld) => wasHeld ?? true);
   }
 
   /** Fails only if the session ends. */
-  #call<M extends "keep-alive" | "get-session" | "release" | "cancel">(
-    method: M,
-    fields: object,
-    extra?: CallOptions,
-  ) {
-    const options = { scope: this.#calls, isPersistent: true, ...extra };
-    return this.#transport.call(method, { session: this.#handle, ...fields }, options);
+  #call<M extends "keep-alive" | "get-session">(method: M) {
+    const options = { scope: this.#calls, isPersistent: true };
+    return this.#transport.call(method, { session: this.#handle }, options);
   }
 
   #forget(claim: Claim): void {

@@ -1,7 +1,8 @@
 // Deadlines and pacing.
 //
-// No timer or socket of this package keeps the process alive, except the timer of `keepProcessAlive`.
+// No timer or socket of this package keeps the process alive, except the timer of `pinProcess`.
 
+import { detach } from "./context.js";
 import { type Scope, TIMER_MS_MAX } from "./scope.js";
 
 /** How long a release or `close` waits for confirmation, and so delays the exit of the process. */
@@ -160,14 +161,39 @@ export async function sleep(ms: number, scope: Scope): Promise<void> {
 export function waitAtMost<T>(ms: number, promise: Promise<T>): Promise<T | undefined> {
   return new Promise((resolve, reject) => {
     const timer = setTimeout(() => resolve(undefined), Math.max(0, ms)).unref();
-    promise.then(resolve, reject).then(() => clearTimeout(timer));
+    promise.then(
+      (value) => {
+        clearTimeout(timer);
+        resolve(value);
+      },
+      (error) => {
+        clearTimeout(timer);
+        reject(error);
+      },
+    );
   });
+}
+
+let pinCount = 0;
+let pinTimer: NodeJS.Timeout | undefined;
+
+/** Keeps the process alive until the matching `unpinProcess`. All calls share one timer. */
+export function pinProcess(): void {
+  if (pinCount++ === 0) pinTimer = detach(() => setInterval(() => {}, TIMER_MS_MAX));
+}
+
+export function unpinProcess(): void {
+  if (--pinCount === 0) clearInterval(pinTimer);
 }
 
 /** Keeps the process alive until `result` settles, or `limit` aborts. */
 export async function keepProcessAlive<T>(result: T | PromiseLike<T>, limit?: Scope): Promise<T> {
-  const timer = setInterval(() => {}, TIMER_MS_MAX);
-  const stop = () => clearInterval(timer);
+  let isPinned = true;
+  const stop = () => {
+    if (isPinned) unpinProcess();
+    isPinned = false;
+  };
+  pinProcess();
   limit?.subscribe(stop);
   try {
     return await result;

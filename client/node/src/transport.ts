@@ -115,7 +115,8 @@ export class Transport {
       for (;;) {
         const attempt: Attempt = { endpoint: this.#candidates.current };
         try {
-          const exchange = await this.#send(call, attempt);
+          const peer = this.#findPeer(attempt) ?? (await this.#awaitPeer(call, attempt));
+          const exchange = this.#send(call, attempt, peer);
           const reply = parseReply(method, exchange, await exchange.read());
           this.#onSuccess(call);
           return { body: reply, sentAt: attempt.sentAt as Instant };
@@ -135,7 +136,8 @@ export class Transport {
       for (;;) {
         const attempt: Attempt = { endpoint: this.#candidates.current };
         try {
-          const exchange = await this.#send(call, attempt);
+          const peer = this.#findPeer(attempt) ?? (await this.#awaitPeer(call, attempt));
+          const exchange = this.#send(call, attempt, peer);
           for await (const data of events(exchange)) {
             const message = parseReply(method, exchange, data);
             this.#onSuccess(call);
@@ -207,13 +209,18 @@ export class Transport {
     return call;
   }
 
-  async #send(
-    { method, body, options, scope, attempts, batcher }: Call,
-    attempt: Attempt,
-  ): Promise<Exchange> {
-    const { timeoutMs } = attempts;
+  #findPeer({ endpoint }: Attempt): Peer | undefined {
     this.#candidates.resolveUnknown();
-    attempt.peer = attempt.endpoint.peers[0] ?? (await scope.race(attempt.endpoint.firstPeer(timeoutMs)));
+    return endpoint.peers[0];
+  }
+
+  #awaitPeer({ scope, attempts }: Call, { endpoint }: Attempt): Promise<Peer> {
+    return scope.race(endpoint.firstPeer(attempts.timeoutMs));
+  }
+
+  #send({ method, body, options, scope, attempts, batcher }: Call, attempt: Attempt, peer: Peer): Exchange {
+    const { timeoutMs } = attempts;
+    attempt.peer = peer;
     scope.throwIfAborted();
     const { credentials, clusterId } = this.settings;
     credentials.refresh();
