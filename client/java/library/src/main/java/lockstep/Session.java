@@ -1,11 +1,8 @@
 package lockstep;
 
-import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.HashMap;
 import java.util.List;
-import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
@@ -58,8 +55,7 @@ final class Session implements Runnable {
     private final AtomicLong lastId = new AtomicLong();
     private volatile String publicId;
     private volatile boolean wasEndedByCluster;
-    /** Whether a hold has missed a renewal, so that it can be lost before the session is. */
-    private volatile boolean hasLaggingHold;
+    private final HoldRenewals holdRenewals = new HoldRenewals(this);
     /** Null unless the session was lost under running work. Written under the mutex. */
     private volatile LostSession loss;
     private final Lifetime lifetime = new Lifetime(Validity.unlimited());
@@ -314,7 +310,7 @@ final class Session implements Runnable {
 
     /** Frees the calling thread's lost holds of a lock, so that its next acquire does not wait for them. */
     void freeLost(String name, Deadline handOver) {
-        if (isPrivate || !hasLaggingHold && !isOver()) {
+        if (isPrivate || !holdRenewals.hasLaggingHold() && !isOver()) {
             return;
         }
         for (SessionHold hold : holds()) {
@@ -592,51 +588,6 @@ final class Session implements Runnable {
         }
         changes = counter;
         announceChange();
-        List<SessionHold> current = holds();
-        hasLaggingHold = current.stream().anyMatch(hold -> hold.checkedChanges != counter || hold.isLost());
-        // A hold that may have been revoked is not extended until the cluster has confirmed it.
-        if (current.stream().anyMatch(hold -> hold.checkedChanges != counter)) {
-            check(current, counter);
-        }
-        for (SessionHold hold : current) {
-            if (hold.checkedChanges == counter) {
-                hold.extend(renewal);
-            }
-            if (!isPrivate && hold.isLost() && !hold.isInLockDelay() && !hold.pollWork()) {
-                hold.release(Deadline.now());
-            }
-        }
-        current.stream().filter(SessionHold::pollDiscarded).forEach(Session::warnOfDiscard);
-    }
-
-    private static void warnOfDiscard(SessionHold hold) {
-        Log.add(Level.WARNING, hold.name() + " was never released, and its Hold was garbage collected; "
-            + "it stays locked until the client is closed. Close every Hold, for example with try-with-resources");
-    }
-
-    /** Compares holds with the cluster's list. They were granted before this call, so a missing one has ended. */
-    private void check(List<SessionHold> current, long counter) throws InterruptedException {
-        Map<Long, Boolean> isRequestedById = new HashMap<>();
-        try {
-            Call call = call(Method.GET_SESSION, Deadline.after(client.ttl.dividedBy(3))).persistent();
-            for (Reply claim : call.send().objects("claims")) {
-                isRequestedById.put(claim.number("request_id"), claim.flag("release_requested"));
-            }
-        } catch (UnavailableException error) {
-            // The next keep-alive is due, and repeats this check.
-            return;
-        }
-        for (SessionHold hold : current) {
-            hold.checkedChanges = counter;
-            if (!isRequestedById.containsKey(hold.id)) {
-                hold.lose(SessionHold.ENDED);
-                hold.endWork();
-                if (!isPrivate) {
-                    hold.release(Deadline.now());
-                }
-            } else if (isRequestedById.get(hold.id)) {
-                hold.onReleaseRequest();
-            }
-        }
+        holdRenewals.apply(renewal, counter);
     }
 }
