@@ -29,11 +29,13 @@ fn values(field: &FieldDescriptor) -> Vec<String> {
 fn documents(field: &FieldDescriptor) -> Vec<String> {
     let (name, alias) = (field.name(), field.json_name());
     let escaped = format!("\\u{:04x}{}", name.as_bytes()[0], &name[1..]);
+    // Reflection takes a repeated `optional` field for two members of a oneof. Only responses have such fields.
+    let first = if field.containing_oneof().is_some() { "null" } else { r#""1""# };
     let forms = |value| {
         [
             format!(r#"{{"{name}":{value}}}"#),
             format!(r#"{{"{alias}":{value},"{escaped}":null}}"#),
-            format!(r#"{{"{name}":"1","{alias}":{value}}}"#),
+            format!(r#"{{"{name}":{first},"{alias}":{value}}}"#),
         ]
     };
     values(field).into_iter().flat_map(forms).collect()
