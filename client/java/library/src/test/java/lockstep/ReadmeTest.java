@@ -29,8 +29,10 @@ import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.io.TempDir;
+import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
 import reactor.core.publisher.Sinks;
+import reactor.core.scheduler.Schedulers;
 
 /** Compiles and runs every program in the README, and compiles those of the migration guide. */
 @Timeout(value = 120, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
@@ -120,6 +122,20 @@ class ReadmeTest {
             Function<Hold, Mono<String>> brief = hold -> Mono.just(hold.name());
             assertEquals(name, ((Mono<?>) withLock.invoke(null, client.lock(name), brief)).block());
             assertEquals(0, rival.get(name).holderCount());
+        }
+    }
+
+    @Test
+    void reactorWaitersLeaveThreadsForTheHolder() throws Exception {
+        try (var server = FakeServer.start();
+             var client = server.clientBuilder().build();
+             var loader = new URLClassLoader(new URL[] {directory.toUri().toURL()}, getClass().getClassLoader())) {
+            var withLock = loader.loadClass("Reactive").getMethod("withLock", LockRequest.class, Function.class);
+            Function<Hold, Mono<String>> work = hold -> Mono.fromCallable(hold::name)
+                .subscribeOn(Schedulers.boundedElastic()).delaySubscription(Duration.ofMillis(5));
+            var locked = (Mono<?>) withLock.invoke(null, client.lock("/ls/shop/reactive"), work);
+            int count = Schedulers.DEFAULT_BOUNDED_ELASTIC_SIZE + 10;
+            assertEquals(count, Flux.range(0, count).flatMap(index -> locked, count).count().block(Duration.ofSeconds(60)));
         }
     }
 
