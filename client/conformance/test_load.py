@@ -8,7 +8,7 @@ from application import TTL
 from balancers import Front, both_proxies
 from cgroups import cpu_quota
 from cluster import LEADER, PROXIES, Cluster, wait_until
-from driver import Worker, Workers, libraries
+from driver import Worker, Workers, libraries, only
 from test_batches import burst, locks
 from test_locks import LONG_TTL
 
@@ -40,8 +40,8 @@ def test_busy_callers_cost_no_lock_under_a_cpu_quota(start: Workers, name: str) 
     worker.expect_held("held", fence)
 
 
-@libraries
-# A busy client wants up to four sessions. The smaller quota refuses some of them, and they fill the larger one.
+@only("go", "node", "java")
+# Only these open extra sessions, up to four in all. The smaller quota refuses some of them, and they fill the larger one.
 @pytest.mark.parametrize("sessions_max", [2, 4])
 def test_busy_client_leaves_another_its_first_session(
     cluster: Cluster, start: Workers, name: str, sessions_max: int
