@@ -40,6 +40,7 @@ final class Pool {
     private static final Duration IDLE_TIMEOUT = Duration.ofSeconds(25);
     /** How long dials wait for the connections that are being probed, which usually saves their handshakes. */
     private static final Duration DIAL_PAUSE = Duration.ofMillis(100);
+    private static final Duration SPACED_DIAL_INTERVAL = Duration.ofMillis(250);
 
     private record Waiter(Priority priority, String name, long round, long arrival, CompletableFuture<Connection> result) {}
 
@@ -69,6 +70,7 @@ final class Pool {
     private final List<Connection> parked = new ArrayList<>();
     private boolean hasSeveralAddresses;
     private Deadline dialPauseEnd = Deadline.now();
+    private Deadline slowDialsEnd = Deadline.now();
     private long arrivals;
     private boolean isClosed;
 
@@ -140,9 +142,12 @@ final class Pool {
         });
     }
 
-    /** Delays new connections, unless they are delayed already. */
-    void pauseDials(Duration time) {
-        lock.post(() -> beginDialPause(time));
+    /** Spaces out the dials for a while, because their connections may be useless. */
+    void slowDials() {
+        lock.post(() -> {
+            slowDialsEnd = Deadline.after(SPACED_DIAL_INTERVAL.multipliedBy(4));
+            beginDialPause(SPACED_DIAL_INTERVAL);
+        });
     }
 
     private void beginDialPause(Duration time) {
@@ -270,6 +275,9 @@ final class Pool {
             var connection = new Connection();
             Background.POOL.execute(() -> dial(connection));
             dialing.add(connection);
+            if (!slowDialsEnd.hasPassed()) {
+                beginDialPause(SPACED_DIAL_INTERVAL);
+            }
         }
     }
 

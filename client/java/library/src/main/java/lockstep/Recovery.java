@@ -15,7 +15,6 @@ import java.util.concurrent.Executor;
  */
 final class Recovery {
     private static final Duration LATE_REPLY_TIMEOUT = Duration.ofSeconds(10);
-    private static final Duration WRONG_CLUSTER_PAUSE = Duration.ofMillis(250);
     private static final int LATE_READERS_MAX = 8;
 
     private final Proxy proxy;
@@ -61,7 +60,7 @@ final class Recovery {
 
     /** After a reply from another cluster's proxy. Behind a TCP balancer, only a new connection can reach another one. */
     void onWrongCluster(Exchange exchange) {
-        pool.pauseDials(WRONG_CLUSTER_PAUSE);
+        pool.slowDials();
         pool.avoid(exchange.connection.address);
         exchange.abort();
     }
