@@ -14,6 +14,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.Callable;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 import java.util.function.Function;
@@ -100,13 +101,25 @@ class BatcherTest {
             LockRequest lock = describe.apply(client);
             lock.acquire().close();
             relay.isFrozen = true;
+            // A call joins a batch only while others are in flight. Unlike long polls, these tries count until their replies.
+            List<Caller<Void>> tries = IntStream.range(0, 10).mapToObj(i -> BatcherTest.<Void>spawn(() -> {
+                client.lock(NAME + "/" + i).tryAcquire().orElseThrow().close();
+                return null;
+            })).toList();
+            Thread.sleep(300);
+            int earlier = relay.accepted.get();
+            // Starting a thread can take longer than a batch waits.
+            var start = new CountDownLatch(1);
             List<Caller<Void>> callers = IntStream.range(0, CALLERS).mapToObj(i -> BatcherTest.<Void>spawn(() -> {
+                start.await();
                 lock.acquire().close();
                 return null;
             })).toList();
+            start.countDown();
             Thread.sleep(1_000);
-            int connections = relay.accepted.get();
+            int connections = relay.accepted.get() - earlier;
             relay.isFrozen = false;
+            results(tries);
             results(callers);
             return connections;
         }
