@@ -41,7 +41,7 @@ def test_busy_callers_cost_no_lock_under_a_cpu_quota(start: Workers, name: str) 
 
 
 @only("go", "node", "java")
-# Only these open extra sessions, up to four in all. The smaller quota refuses some of them, and they fill the larger one.
+# A busy HTTP client wants four sessions. The smaller quota refuses some of them, and they fill the larger one.
 @pytest.mark.parametrize("sessions_max", [2, 4])
 def test_busy_client_leaves_another_its_first_session(
     cluster: Cluster, start: Workers, name: str, sessions_max: int
