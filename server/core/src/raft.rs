@@ -268,7 +268,8 @@ impl Raft {
                 format!(
                     "cell {}: snapshot {missing} cannot be loaded, and this node knows no other member to \
                      fetch it from. If the cell has other members, \
-                     list them in `cluster.members` and restart; otherwise restore the cell from a backup",
+                     list them in `cluster.members` and restart. Otherwise the whole cluster may need a \
+                     restore from a backup; see docs/ops/runbook.md",
                     config.cell
                 )
             });

@@ -366,7 +366,7 @@ impl Raft {
         let reason = format!(
             "cell {cell}: snapshot {missing} of node {node} cannot be loaded, and no leader is reachable to \
              replace it; check that the other members are running. If none of them has the state, \
-             restore the cell from a backup"
+             the whole cluster needs a restore from a backup; see docs/ops/runbook.md"
         );
         fx.push(Effect::Report(Report::Rejected { peer: node, reason }));
     }

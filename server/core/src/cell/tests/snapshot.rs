@@ -429,6 +429,7 @@ fn single_member_with_corrupt_snapshot_halts() {
     harness.advance(10);
     let halted = harness.halted(1).expect("the member halts without usable state");
     assert!(halted.contains("cannot be loaded") && halted.contains("backup"), "{halted}");
+    assert!(halted.contains("the whole cluster"), "a cell cannot be restored alone: {halted}");
 }
 
 #[test]
