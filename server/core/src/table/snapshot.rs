@@ -19,10 +19,11 @@
 //!   as: default u32, count u16, and for each exception by namespace: namespace, milliseconds u32.
 //! - **Ended keys**, oldest first: seq u64, key hash (16 bytes), namespace hash u64, due time u64, token u64,
 //!   reason u8.
-//! - **Sessions**, by id: id u64, client id, `ttl_ms` u32, hashed nonce (16 bytes), principal u64,
+//! - **Sessions**, by id: id u64, client id, `ttl_ms` u32, hashed nonce (16 bytes), principal name,
 //!   `silence_ms` u32, highest u64,
 //!   ended u8 (if set: reason u8, reap seq u64), gap count u16, each gap u64, result count u32, and for each
-//!   result: id u64, fingerprint u64, kind u8 and its fields.
+//!   result: id u64, fingerprint u64, kind u8 and its fields. A proxied session, and no other, ends with
+//!   changes u32.
 //! - **Locks**, by name: name, promotion seq u64 (0 if none), hold count u32, wait count u32.
 //!
 //! Each lock is followed by its holds and waits:
