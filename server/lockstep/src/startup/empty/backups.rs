@@ -26,7 +26,8 @@ pub(super) struct BackupCheck {
 
 impl BackupCheck {
     pub(super) fn new(config: Option<BackupConfig>) -> BackupCheck {
-        BackupCheck { config, latest: watch::Sender::new(Backups::Unchecked), pending: Mutex::default() }
+        let initial = if config.is_some() { Backups::Unchecked } else { Backups::Absent };
+        BackupCheck { config, latest: watch::Sender::new(initial), pending: Mutex::default() }
     }
 
     /// Keeps `latest` up to date.
@@ -69,5 +70,15 @@ async fn list(config: Option<&BackupConfig>) -> Backups {
             "the backup prefix cannot be listed, so it may have backups: {error}. Make it accessible, \
              or correct `backup.url`"
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_without_a_backup_location_never_waits_for_a_listing() {
+        assert!(matches!(*BackupCheck::new(None).latest.borrow(), Backups::Absent));
     }
 }
