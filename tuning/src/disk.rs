@@ -11,7 +11,8 @@ use crate::measurements::{DurableWrites, Measurements};
 use crate::{Check, CheckStatus};
 
 pub(crate) fn observe(directory: &Path) -> Vec<Check> {
-    vec![filesystem(directory), scheduler(directory), write_cache(directory)]
+    let queue = queue(directory);
+    vec![filesystem(directory), scheduler(queue.as_deref()), write_cache(queue.as_deref())]
 }
 
 fn filesystem(directory: &Path) -> Check {
@@ -44,41 +45,42 @@ fn queue(directory: &Path) -> Option<PathBuf> {
     [device.join("queue"), device.parent()?.join("queue")].into_iter().find(|queue| queue.is_dir())
 }
 
-fn scheduler(directory: &Path) -> Check {
+/// Reads one of a queue's settings, or says why it cannot be read.
+fn setting(queue: Option<&Path>, name: &str) -> Result<String, String> {
+    let path = queue.ok_or("no block device is visible")?.join(name);
+    let text =
+        fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    Ok(text.trim().to_owned())
+}
+
+fn scheduler(queue: Option<&Path>) -> Check {
+    let subject = "disk scheduler";
     let rationale = "the log has one small durable write in flight at a time, \
         so an I/O scheduler only adds latency unless the disk is shared";
-    let schedulers = queue(directory).and_then(|queue| fs::read_to_string(queue.join("scheduler")).ok());
-    let Some(schedulers) = schedulers else {
-        return Check::new(
-            "disk scheduler",
-            CheckStatus::Unknown,
-            "no block device is visible",
-            rationale,
-            None,
-        );
-    };
-    let schedulers = schedulers.trim();
-    if schedulers.contains("[none]") || schedulers == "none" {
-        Check::new("disk scheduler", CheckStatus::Ok, schedulers, rationale, None)
-    } else {
-        let advice = "compare the latency below with: echo none > /sys/block/<disk>/queue/scheduler";
-        Check::new("disk scheduler", CheckStatus::Warning, schedulers, rationale, Some(advice))
+    // A device such as an LVM volume or a RAID array leaves the scheduling to its disks.
+    if queue.is_some_and(|queue| matches!(queue.join("scheduler").try_exists(), Ok(false))) {
+        let observed = "this block device has no scheduler, but the disks under it may have one";
+        return Check::new(subject, CheckStatus::Unknown, observed, rationale, None);
+    }
+    match setting(queue, "scheduler") {
+        Ok(schedulers) if schedulers.contains("[none]") || schedulers == "none" => {
+            Check::new(subject, CheckStatus::Ok, schedulers, rationale, None)
+        }
+        Ok(schedulers) => {
+            let advice = "compare the latency below with: echo none > /sys/block/<disk>/queue/scheduler";
+            Check::new(subject, CheckStatus::Warning, schedulers, rationale, Some(advice))
+        }
+        Err(reason) => Check::new(subject, CheckStatus::Unknown, reason, rationale, None),
     }
 }
 
-fn write_cache(directory: &Path) -> Check {
+fn write_cache(queue: Option<&Path>) -> Check {
+    let subject = "disk write cache";
     let rationale = "with a volatile cache (`write back`), every durable write needs a flush; \
         a disk that reports `write through` must really persist each write";
-    let cache = queue(directory).and_then(|queue| fs::read_to_string(queue.join("write_cache")).ok());
-    match cache {
-        Some(cache) => Check::new("disk write cache", CheckStatus::Ok, cache.trim(), rationale, None),
-        None => Check::new(
-            "disk write cache",
-            CheckStatus::Unknown,
-            "no block device is visible",
-            rationale,
-            None,
-        ),
+    match setting(queue, "write_cache") {
+        Ok(cache) => Check::new(subject, CheckStatus::Ok, cache, rationale, None),
+        Err(reason) => Check::new(subject, CheckStatus::Unknown, reason, rationale, None),
     }
 }
 
@@ -102,4 +104,20 @@ pub(crate) fn latency(figures: &io::Result<Measurements>) -> Check {
     let advice = "if this is implausibly fast for the disk, it may acknowledge writes before persisting \
         them; check with the vendor or provider";
     Check::new(subject, CheckStatus::Ok, observed, rationale, Some(advice))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn device_without_a_setting_is_not_reported_as_invisible() {
+        let queue = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tuning-empty-queue");
+        fs::create_dir_all(&queue).expect("the directory is created");
+        assert!(scheduler(Some(&queue)).observed.contains("has no scheduler"));
+        assert!(write_cache(Some(&queue)).observed.contains("write_cache"));
+        for check in [scheduler(None), write_cache(None)] {
+            assert_eq!(check.observed, "no block device is visible");
+        }
+    }
 }
