@@ -45,15 +45,15 @@ jobs:
       # The container's own cgroup has processes, so it cannot give its children a CPU controller.
       options: --privileged --cgroupns host --init --volume /dev:/dev --ulimit memlock=-1 --ulimit nofile=65536
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           # .ci/upgrade builds an earlier commit.
           fetch-depth: 0
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: 20
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Install the tools that all scripts expect
@@ -71,13 +71,13 @@ jobs:
           COMMANDS: ${{ inputs.commands }}
         run: bash -euo pipefail -c "$COMMANDS"
       - if: inputs.upload != ''
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: ${{ inputs.upload-name }}
           path: ${{ inputs.upload }}
           if-no-files-found: error
       - if: failure() && inputs.upload-on-failure != ''
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: failure
           path: ${{ inputs.upload-on-failure }}
