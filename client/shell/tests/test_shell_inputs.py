@@ -9,10 +9,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import test_shell
 from deployment import Deployment
-from test_shell import finish, read_fence, run  # noqa: F401
+from test_shell import finish, read_fence
 
 Run = Callable[..., subprocess.Popen[str]]
+# The fixture.
+run = test_shell.run
 locales = pytest.mark.parametrize("locale", [{}, {"LC_ALL": "C.UTF-8"}, {"LANG": "C.UTF-8"}], ids=["none", "all", "lang"])
 # Latin-1, a truncated character, a surrogate, an overlong encoding, and a code point above U+10FFFF.
 NOT_UTF_8 = [b"M\xfcller", b"\xef\xbf", b"\xed\xa0\x80", b"\xc0\xaf", b"\xf4\x90\x80\x80"]

@@ -1,4 +1,4 @@
-"""Tests of the proxy with real clients. Run them with `.ci/proxy`, which installs their tools."""
+"""Fixtures for the tests here and in client/shell/tests. Run those with `.ci/proxy`, which loads this plugin."""
 
 import contextlib
 

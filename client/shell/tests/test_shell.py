@@ -19,7 +19,7 @@ import urllib.request
 import pytest
 from deployment import BINARY, wait_until
 
-SCRIPT = pathlib.Path(__file__).parents[4] / "client/shell/with-lock"
+SCRIPT = pathlib.Path(__file__).parents[1] / "with-lock"
 # The script treats this address as remote, but a connection to it stays on this host.
 NOT_LOOPBACK = "0.0.0.0"
 # Prints its fence, and leaves a child that only SIGKILL ends. Its output ends once both have exited.

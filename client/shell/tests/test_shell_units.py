@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-GUIDE = (Path(__file__).parents[4] / "docs/guide/shell.md").read_text()
+GUIDE = (Path(__file__).parents[3] / "docs/guide/shell.md").read_text()
 UNITS = re.findall(r"(?s)```ini\n(.*?)```", GUIDE)
 
 

@@ -14,9 +14,11 @@ from pathlib import Path
 import pytest
 import test_shell
 from deployment import Deployment
-from test_shell import CONFINE, FOREIGN, find_watchdog, finish, is_alive, paused, read_fence, run  # noqa: F401
+from test_shell import CONFINE, FOREIGN, find_watchdog, finish, is_alive, paused, read_fence
 
 Run = Callable[..., subprocess.Popen[str]]
+# The fixture.
+run = test_shell.run
 WAITING = "the command exited but left processes running; holding the lock for up to 60s for "
 STOPPING = "stopping its remaining processes: "
 # Only SIGKILL ends it.
