@@ -186,6 +186,12 @@ impl Cell {
         self.wait_until(|| !self.is_held(name)).await;
     }
 
+    /// Reads the cell's state. Unlike a request, this lets no other task run.
+    #[cfg(test)]
+    pub(crate) fn inspect<T>(&self, read: impl FnOnce(&replica::Replica) -> T) -> T {
+        self.0.with(|replica| read(replica))
+    }
+
     async fn wait_until(&self, predicate: impl Fn() -> bool) {
         loop {
             let changed = self.0.changed();

@@ -4,6 +4,7 @@ mod allocation;
 mod closing;
 mod documented;
 mod election;
+mod endings;
 mod hold_options;
 mod lease;
 mod listener;
