@@ -6,7 +6,7 @@
 
 mod work;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -35,6 +35,8 @@ struct World {
     /// New work uses one of the last two.
     clients: Vec<Client>,
     works: Vec<Rc<Work>>,
+    /// The time from which the cell may end a hold, although its work still runs.
+    excused: BTreeMap<(&'static str, FencingToken), Instant>,
     is_in_outage: bool,
     started: Instant,
     history: Vec<String>,
@@ -69,6 +71,7 @@ impl World {
             clients: vec![cell.client(), cell.client()],
             cell,
             works: Vec::new(),
+            excused: BTreeMap::new(),
             is_in_outage: false,
             started: Instant::now(),
             history: Vec::new(),
@@ -85,6 +88,7 @@ impl World {
                 0 => self.cut_off_one_client().await,
                 1 => self.outage(OUTAGE_MAX + TTL).await,
                 2 => self.outage(SESSION_LEFT).await,
+                3 => self.outage(OUTAGE_MAX - SESSION_LEFT).await,
                 _ => self.outage(TTL + SECOND).await,
             }
             self.act(3).await;
@@ -102,12 +106,9 @@ impl World {
         self.note(format!("an outage of {length:?}"));
         self.is_in_outage = true;
         self.clients.iter().for_each(|client| self.cell.partition(client));
-        let ends = Instant::now() + length;
-        for work in &self.works {
-            work.on_outage();
-            if length > OUTAGE_MAX {
-                work.excuse_from(ends + SESSION_LEFT / 2);
-            }
+        self.works.iter().for_each(|work| work.on_fault());
+        if length > OUTAGE_MAX {
+            self.excuse(length + SESSION_LEFT / 2, |_, _| true);
         }
         for _ in 0..3 {
             advance(length / 3).await;
@@ -122,10 +123,8 @@ impl World {
         let client = self.recent_client();
         self.note(format!("{} is cut off", client.id()));
         self.cell.partition(&client);
-        for work in self.works.iter().filter(|work| work.client.id() == client.id()) {
-            work.on_outage();
-            work.excuse_from(Instant::now() + SESSION_LEFT);
-        }
+        self.works.iter().filter(|work| work.client.id() == client.id()).for_each(|work| work.on_fault());
+        self.excuse(SESSION_LEFT, |_, holder| holder.client_id == client.id());
         for _ in 0..3 {
             self.act(2).await;
             self.pause(TTL / 2).await;
@@ -199,8 +198,20 @@ impl World {
         let name = NAMES[self.index(NAMES.len())];
         let Some(Holder { token, .. }) = self.holder(name) else { return };
         self.note(format!("{name} is revoked"));
+        self.excuse(Duration::ZERO, |other, _| other == name);
         self.cell.revoke(name);
         self.works.iter().for_each(|work| work.on_revoke(name, token));
+    }
+
+    /// Allows the cell to end some of its current holds after `delay`.
+    fn excuse(&mut self, delay: Duration, filter: impl Fn(&str, &Holder) -> bool) {
+        let from = Instant::now() + delay;
+        for name in NAMES {
+            if let Some(holder) = self.holder(name).filter(|holder| filter(name, holder)) {
+                let earliest = self.excused.entry((name, holder.token)).or_insert(from);
+                *earliest = from.min(*earliest);
+            }
+        }
     }
 
     /// Reading a handle after its deadline makes the loss final.
@@ -216,7 +227,12 @@ impl World {
             let held = self.holder(name).map(|holder| holder.token);
             for work in &self.works {
                 let Some(token) = work.must_hold(name) else { continue };
-                assert!(held == Some(token), "{name} was freed under {work}\n{}", self.report());
+                let is_excused = self.excused.get(&(name, token)).is_some_and(|from| *from <= Instant::now());
+                assert!(
+                    held == Some(token) || is_excused,
+                    "{name} was freed under {work}\n{}",
+                    self.report()
+                );
             }
         }
     }
@@ -245,7 +261,7 @@ impl World {
     fn may_let_session_expire(&self, client_id: &str) -> bool {
         let works = || self.works.iter().filter(|work| work.client.id() == client_id);
         works().any(|work| work.may_owe_lock_delay())
-            && works().any(|work| work.given_up_at.get().elapsed() < 2 * TTL)
+            && works().any(|work| work.since_given_up().is_some_and(|time| time < 2 * TTL))
     }
 
     fn holder(&self, name: &str) -> Option<Holder> {

@@ -1,6 +1,6 @@
 //! An application's use of a lock, and what the documentation promises to it.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, OnceCell};
 use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
@@ -33,13 +33,11 @@ pub(super) struct Work {
     /// Whether the work was dropped, once it has ended.
     is_dropped: Cell<Option<bool>>,
     /// The later of the work's end and the close.
-    pub(super) given_up_at: Cell<Instant>,
+    given_up_at: Cell<Instant>,
     changed: Notify,
     close: Cell<Option<CloseMode>>,
-    /// When the cell may free the locks, although the work still runs.
-    excused_from: Cell<Option<Instant>>,
-    revoked: RefCell<Vec<(&'static str, FencingToken)>>,
-    has_seen_outage: Cell<bool>,
+    /// Whether it was running when a fault began that can cost it a lock.
+    has_seen_fault: Cell<bool>,
     was_lost_before_close: Cell<bool>,
 }
 
@@ -62,18 +60,16 @@ impl Work {
             given_up_at: Cell::new(Instant::now()),
             changed: Notify::new(),
             close: Cell::new(None),
-            excused_from: Cell::new(None),
-            revoked: RefCell::default(),
-            has_seen_outage: Cell::new(false),
+            has_seen_fault: Cell::new(false),
             was_lost_before_close: Cell::new(false),
         }
     }
 
     /// Returns a block that shares this one's locks.
     pub(super) fn nested(&self) -> Work {
-        let Work { client, names, lock_delay, owner, close, excused_from, revoked, .. } = self;
+        let Work { client, names, lock_delay, owner, close, .. } = self;
         let work = Work::new(client.clone(), Kind::Run, names.clone(), *lock_delay, owner.clone());
-        Work { close: close.clone(), excused_from: excused_from.clone(), revoked: revoked.clone(), ..work }
+        Work { close: close.clone(), ..work }
     }
 
     pub(super) fn spawn(self) -> Rc<Work> {
@@ -150,17 +146,14 @@ impl Work {
         }
     }
 
-    pub(super) fn on_outage(&self) {
-        self.has_seen_outage.set(self.granted.get().is_some());
+    pub(super) fn on_fault(&self) {
+        self.has_seen_fault.set(self.has_seen_fault.get() || self.handle().is_some());
     }
 
-    pub(super) fn on_revoke(&self, name: &'static str, token: FencingToken) {
-        self.revoked.borrow_mut().push((name, token));
-    }
-
-    pub(super) fn excuse_from(&self, time: Instant) {
-        if self.granted.get().is_some() && self.excused_from.get().is_none() {
-            self.excused_from.set(Some(time));
+    /// The loss of one lock of a set applies the lock-delay of the others.
+    pub(super) fn on_revoke(&self, name: &str, token: FencingToken) {
+        if self.names.len() > 1 && self.token(name) == Some(token) {
+            self.on_fault();
         }
     }
 
@@ -177,13 +170,11 @@ impl Work {
         }
     }
 
-    /// Returns the token of the hold that the cell must have for this work.
-    pub(super) fn must_hold(&self, name: &'static str) -> Option<FencingToken> {
-        let token = self.token(name)?;
-        let is_excused = self.excused_from.get().is_some_and(|time| time <= Instant::now())
-            || self.revoked.borrow().contains(&(name, token))
-            || (self.kind != Kind::Run && self.has_seen_outage.get());
-        (!self.has_ended() && self.outlasts_close() && !is_excused).then_some(token)
+    /// Returns the token of the hold that the client must keep for this work.
+    pub(super) fn must_hold(&self, name: &str) -> Option<FencingToken> {
+        let is_lost = self.has_seen_fault.get() && self.handle()?.is_stop_signalled();
+        let is_kept = !self.has_ended() && self.outlasts_close() && (self.kind == Kind::Run || !is_lost);
+        self.token(name).filter(|_| is_kept)
     }
 
     pub(super) fn may_hold(&self, name: &str, token: FencingToken, value: &str) -> bool {
@@ -198,9 +189,12 @@ impl Work {
 
     /// Whether its client is closed, and may have lost a lock with a lock-delay under this work.
     pub(super) fn may_owe_lock_delay(&self) -> bool {
-        let is_revoked = |(name, token): &(&str, FencingToken)| self.token(name) == Some(*token);
-        let may_be_lost = self.has_seen_outage.get() || self.revoked.borrow().iter().any(is_revoked);
-        may_be_lost && !self.lock_delay.is_zero() && self.close.get().is_some()
+        self.has_seen_fault.get() && !self.lock_delay.is_zero() && self.close.get().is_some()
+    }
+
+    /// Returns the time since a closed client could release this work's locks, at the earliest.
+    pub(super) fn since_given_up(&self) -> Option<Duration> {
+        self.close.get().map(|_| self.given_up_at.get().elapsed())
     }
 
     pub(super) fn may_wait(&self, name: &str, client_id: &str) -> bool {
